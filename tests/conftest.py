@@ -23,9 +23,13 @@ from edgekube.client.typed import Client
 from edgekube.lib import time_budget
 from edgekube.network import netns
 from edgekube.store.memory import MemoryStore
-from steady_loop import CHECKS_PER_SLICE, SteadyLoop
 
-# A run of the suite is the same on every machine; `make search` looks for new examples.
+# pytest only explains failed assertions in helper modules that are registered before they are imported.
+pytest.register_assert_rewrite("tests.support")
+
+from tests.support.steady_loop import CHECKS_PER_SLICE, SteadyLoop  # noqa: E402
+
+# A run of the suite is the same on every machine; `make system-test SUITE=fuzz` looks for new examples.
 PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("repeatable", PATIENT, derandomize=True)
 settings.register_profile("search", PATIENT, max_examples=1000)

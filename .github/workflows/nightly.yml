@@ -16,26 +16,25 @@ jobs:
       matrix:
         target:
           - test
-          - adapters
-          - attack
-          - boards
-          - clients
-          - conformance
-          - dashboards
-          - day
-          - edge
-          - fleet
-          - fleet-servers
-          - hardware
-          - homelab
-          - masters ROUNDS=50
-          - network
-          - release-test
-          - search
-          - services SKIP=none
-          - install-guide
-          - quick-start
-          - sites
+          - system-test SUITE=adapters
+          - system-test SUITE=ansible
+          - system-test SUITE=ansible_ha
+          - system-test SUITE=chaos
+          - system-test SUITE=clients
+          - system-test SUITE=conformance
+          - system-test SUITE=dashboards
+          - system-test SUITE=emulated_board
+          - system-test SUITE=fuzz
+          - system-test SUITE=hardware
+          - system-test SUITE=high_availability ROUNDS=50
+          - system-test SUITE=homelab
+          - system-test SUITE=install_guide
+          - system-test SUITE=network
+          - system-test SUITE=offline
+          - system-test SUITE=packages DEBIAN_UPGRADE=yes
+          - system-test SUITE=quick_start
+          - system-test SUITE=release
+          - system-test SUITE=security
     uses: ./.github/workflows/make.yml
     with:
       target: ${{ matrix.target }}

@@ -12,7 +12,7 @@ jobs:
   check:
     strategy:
       matrix:
-        target: [test, release-test]
+        target: [test, system-test SUITE=release]
     uses: ./.github/workflows/make.yml
     with:
       target: ${{ matrix.target }}

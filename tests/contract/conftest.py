@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from contract.netlab import FOUR, SIX, Node, node_in
+from tests.support.network.node_namespace import FOUR, SIX, Node, node_in
 
 
 @pytest.fixture

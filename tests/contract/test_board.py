@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from board import trees
 from edgekube.board.base import Board, PreflightFailure
 from edgekube.board.linux import LinuxBoard, ProcessTraits
 from edgekube.testing.board import FakeBoard
+from tests.support.boards import file_trees
 
 LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 
@@ -18,8 +18,8 @@ def board(request, tmp_path) -> Board:
     make = {
         "fake": FakeBoard,
         "here": LinuxBoard,
-        "pi4": lambda: LinuxBoard(trees.pi4(tmp_path), process=process),
-        "pi5": lambda: LinuxBoard(trees.pi5(tmp_path), process=process),
+        "pi4": lambda: LinuxBoard(file_trees.pi4(tmp_path), process=process),
+        "pi5": lambda: LinuxBoard(file_trees.pi5(tmp_path), process=process),
     }
     return make[request.param]()
 

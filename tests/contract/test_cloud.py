@@ -106,7 +106,7 @@ async def test_machines(cloud):
 
 @pytest.fixture
 def disks():
-    """A provider's volumes, a zone, and the providerIDs of two machines there; libcloud's are in tests/adapters."""
+    """A provider's volumes, a zone, and the providerIDs of two machines there; libcloud's are in tests/system/adapters."""
     return open_cloud("fake://").volumes, "a", ("fake://1", "fake://2")
 
 

@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from contract.netlab import TCP, names
 from edgekube.network import netns
 from edgekube.network.base import Frontend
+from tests.support.network.node_namespace import TCP, names
+
+pytestmark = pytest.mark.attack("LAN host", "forges a pod's address")
 
 PORT = 8087
 SERVICE = "10.96.7.1"

@@ -12,21 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from contract.netlab import (
-    ADDRESSING,
-    FOUR,
-    SIX,
-    TCP,
-    UDP,
-    Servers,
-    ask,
-    connected,
-    linux,
-    linux6,
-    names,
-    nftables,
-    node_in,
-)
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.network import netns
 from edgekube.network.base import (
@@ -47,6 +32,21 @@ from edgekube.network.pods.linux import LinuxPodNetwork
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
+from tests.support.network.node_namespace import (
+    ADDRESSING,
+    FOUR,
+    SIX,
+    TCP,
+    UDP,
+    Servers,
+    ask,
+    connected,
+    linux,
+    linux6,
+    names,
+    nftables,
+    node_in,
+)
 
 ADAPTERS = ["memory", pytest.param("linux", marks=pytest.mark.root)]
 

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from contract.netlab import TCP, Servers, ask, connected, nftables
 from edgekube.network import netns
 from edgekube.network.base import ANY_IPV4, Attachment, Backend, ForwardingRule, Frontend, NetworkError, Peer
 from edgekube.network.config import NodeNetworkConfig
@@ -23,6 +22,7 @@ from edgekube.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.peer_routes import RoutingMode, mac_of
 from edgekube.network.pods.linux import LinuxPodNetwork
+from tests.support.network.node_namespace import TCP, Servers, ask, connected, nftables
 
 pytestmark = pytest.mark.root
 
@@ -213,6 +213,7 @@ async def test_each_pair_finds_its_way_by_itself(world):
     assert b.ask(c, from_node=True) == "c 10.244.2.1"
 
 
+@pytest.mark.attack("LAN host", "forges a pod's address")
 async def test_only_nodes_send_by_vxlan(world):
     """Whoever reaches the port could else send as any pod of other nodes, past NetworkPolicies."""
     for name in "ab":

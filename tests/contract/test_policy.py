@@ -8,8 +8,21 @@ from contextlib import closing
 
 import pytest
 
-from contract.netlab import TCP, UDP
-from contract.policylab import (
+from edgekube.network import netns
+from edgekube.network.base import ForwardingRule, Frontend, NetworkError
+from edgekube.network.nftables.conntrack import delete_pod_flows
+from edgekube.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.network.policy import (
+    AllowRule,
+    DesiredPolicies,
+    Direction,
+    IsolatedPod,
+    PodPort,
+    Policy,
+    PortRange,
+)
+from tests.support.network.node_namespace import TCP, UDP
+from tests.support.network.policy_traffic import (
     ADMIN,
     FAR,
     LONG,
@@ -24,19 +37,6 @@ from contract.policylab import (
     kernel6_of,
     kernel_of,
     six,
-)
-from edgekube.network import netns
-from edgekube.network.base import ForwardingRule, Frontend, NetworkError
-from edgekube.network.nftables.conntrack import delete_pod_flows
-from edgekube.network.nftables.policy_rules import NftablesPolicyRules
-from edgekube.network.policy import (
-    AllowRule,
-    DesiredPolicies,
-    Direction,
-    IsolatedPod,
-    PodPort,
-    Policy,
-    PortRange,
 )
 
 IN = Direction.INGRESS

@@ -2,8 +2,8 @@
 
 import pytest
 
-from contract.netlab import TCP, names
 from edgekube.network.base import ForwardingRule, Frontend
+from tests.support.network.node_namespace import TCP, names
 
 NODE = "10.50.0.1"
 MASTER = "10.50.0.2"

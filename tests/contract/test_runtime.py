@@ -1,4 +1,4 @@
-"""What every container runtime must do: the fake one and podman by the same words, and Docker in tests/adapters."""
+"""What every container runtime must do: the fake one and podman by the same words, and Docker in tests/system/adapters."""
 
 import asyncio
 import gzip
@@ -27,7 +27,7 @@ from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import open_runtime
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.testing.runtime import FakeRuntime
-from runtime.machine import IMAGE, PodmanMachine, make_image
+from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 
 RECORD = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+(?:Z|[+-]\d\d:\d\d) (stdout|stderr) ([FP]) (.*)")
 SLEEP = ("sh", "-c", "trap 'exit 7' TERM; echo ready; sleep 1000 & wait")

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from contract.netlab import SCTP, TCP, UDP, connected, names, nftables
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.network import netns, sysctl
 from edgekube.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend
 from edgekube.network.nftables.service_chains import chain_of, internal_chain_of
 from edgekube.proxy.services.host_ports import plan_host_ports
 from edgekube.testing.network import MemoryServiceRules
+from tests.support.network.node_namespace import SCTP, TCP, UDP, connected, names, nftables
 
 BALANCED = Frontend("203.0.113.9", TCP, 80)
 PORT = Frontend(ANY_IPV4, TCP, 30080)
@@ -290,7 +290,7 @@ async def test_datagram_clients_move_to_the_backends_there_are(each_node, outer)
 
 KILLED = """
 import asyncio, sys
-from contract.netlab import SIX, nftables
+from tests.support.network.node_namespace import SIX, nftables
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 
 async def main():
@@ -317,7 +317,7 @@ asyncio.run(main())
 async def test_killed_in_the_middle_of_writing_leaves_all_or_nothing(node, tmp_path):
     script = tmp_path / "writer.py"
     script.write_text(KILLED)
-    places = os.pathsep.join(["tests", *sys.path])
+    places = os.pathsep.join(sys.path)
     for number in range(4):
         with subprocess.Popen(
             [sys.executable, script], stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": places}

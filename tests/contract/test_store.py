@@ -30,7 +30,7 @@ from edgekube.store.base import (
 from edgekube.store.encryption import EncryptedStore, ValueCipher
 from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
-from etcd_cluster import running_etcd
+from tests.support.etcd_cluster import running_etcd
 
 HISTORY = 20
 
@@ -52,7 +52,7 @@ ADAPTERS = {"memory": memory, "sqlite": sqlite, "encrypted": encrypted}
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory):
-    """One member; `make masters` asks for three."""
+    """One member; `make system-test SUITE=high_availability` asks for three."""
     with running_etcd(tmp_path_factory.mktemp("etcd"), int(os.environ.get("ETCD_MEMBERS", "1"))) as cluster:
         yield cluster
 

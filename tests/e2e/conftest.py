@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from clients.helm_program import helm
-from e2e.harness import Cluster, running_cluster
+from tests.support.e2e.harness import Cluster, running_cluster
+from tests.support.helm import helm
 
 __all__ = ["helm"]
 

@@ -6,14 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from clients.helm_program import ONE_THREAD
-from e2e.harness import eventually
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
+from tests.support.e2e.harness import eventually
+from tests.support.helm import ONE_THREAD
+from tests.support.paths import REPO_ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
-CHARTS = Path(__file__).parents[1] / "clients" / "charts"
+CHARTS = REPO_ROOT / "tests/support/data/charts"
 SERVE = """
 case $HOSTNAME in
 *-migrate*|*-test*|*-ping*|*-backup*|*-farewell*) echo done; exit 0;;

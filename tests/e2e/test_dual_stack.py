@@ -9,9 +9,9 @@ import json
 
 import pytest
 
-from e2e.harness import eventually, running_lab
-from e2e.manifests import NODE_WEB
-from e2e.places import Place
+from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.manifests import NODE_WEB
+from tests.support.e2e.traffic_sources import Place
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

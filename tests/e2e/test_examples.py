@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from e2e.harness import eventually
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
+from tests.support.e2e.harness import eventually
+from tests.support.paths import REPO_ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = REPO_ROOT / "examples"
 ANSWERS = {
     "home-assistant": "127.0.0.1:8123/manifest.json",
     "mosquitto": "NODE:31883/",

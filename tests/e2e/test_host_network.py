@@ -15,9 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import BIN, eventually
 from edgekube.lab import demo
 from edgekube.machine import sandbox
+from tests.support.e2e.harness import BIN, eventually
+from tests.support.paths import REPO_ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -102,7 +103,7 @@ def host(tmp_path_factory):
     (folder / "registry.yml").write_text(
         json.dumps({"version": "0.1", "storage": storage, "http": {"addr": "127.0.0.1:5000"}})
     )
-    name_server = str(Path(__file__).parents[1] / "name_server.py")
+    name_server = str(REPO_ROOT / "tests/support/name_server.py")
     children = (
         ("dns", (sys.executable, name_server, "127.0.0.53", f"www.example.com={INTERNET_ADDRESS}")),
         ("registry", ("docker-registry", "serve", str(folder / "registry.yml"))),

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.harness import eventually
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
+from tests.support.e2e.harness import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 

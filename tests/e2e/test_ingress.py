@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from e2e.harness import BIN, eventually
-from e2e.manifests import IMAGE, STAY
 from edgekube.lib import pki
 from edgekube.machine import sandbox
+from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.manifests import IMAGE, STAY
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

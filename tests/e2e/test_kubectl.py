@@ -10,8 +10,8 @@ import time
 
 import pytest
 
-from e2e.harness import BIN, eventually
-from e2e.manifests import WEB, sleeper
+from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.manifests import WEB, sleeper
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from e2e.harness import BIN, eventually, running_lab
 from edgekube.cli.session import LOCAL
 from edgekube.lab import demo
+from tests.support.e2e.harness import BIN, eventually, running_lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -8,8 +8,8 @@ import json
 
 import pytest
 
-from e2e.harness import eventually, running_lab
-from e2e.manifests import NODE_WEB
+from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.manifests import NODE_WEB
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

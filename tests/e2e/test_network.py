@@ -15,15 +15,15 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from e2e.harness import eventually, running_lab
-from e2e.manifests import node_web
-from e2e.places import Place
+from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.manifests import node_web
+from tests.support.e2e.traffic_sources import Place
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS = "10.96.0.10"
 OTHERS = int(os.environ.get("OTHER_SERVICES", "100"))
-"""Services that come, change and go beside established connections; `make network` has 1,000."""
+"""Services that come, change and go beside established connections; `make system-test SUITE=network` has 1,000."""
 WEB = node_web("0.0.0.0:8080")
 SERVICES = {
     "web": {"ports": [{"name": "http", "port": 80, "targetPort": "http"}]},
@@ -358,6 +358,7 @@ def call_all(callers, calls):
 
 
 @pytest.mark.long
+@pytest.mark.service_churn
 def test_a_connection_lives_on_while_other_services_come_and_go(world):
     echo = world.services["echo"]
     node = world.nodes["node2"]

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.harness import IMAGE, Cluster, eventually, running_cluster
-from e2e.manifests import STAY
+from tests.support.e2e.harness import IMAGE, Cluster, eventually, running_cluster
+from tests.support.e2e.manifests import STAY
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 

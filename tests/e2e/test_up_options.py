@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from e2e.harness import eventually, running_cluster
 from edgekube.client import kubeconfig
+from tests.support.e2e.harness import eventually, running_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from e2e.harness import free_port
 from edgekube import __version__
+from tests.support.e2e.harness import free_port
+from tests.support.paths import REPO_ROOT
 from tools.lock import read_pins
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
-TOP = Path(__file__).parents[2]
 
 
 def link_dependencies(folder):
@@ -24,7 +24,7 @@ def link_dependencies(folder):
 
     Installing them again would need the package index and take most of a minute.
     """
-    for pin in read_pins(TOP / "requirements/runtime.txt"):
+    for pin in read_pins(REPO_ROOT / "requirements/runtime.txt"):
         requirement = Requirement(pin.requirement)
         if requirement.marker and not requirement.marker.evaluate():
             continue
@@ -56,7 +56,18 @@ def program(tmp_path_factory):
         assert done.returncode == 0, f"{words}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
         return done.stdout
 
-    run(sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", folder, TOP)
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "wheel",
+        "-q",
+        "--no-deps",
+        "--no-build-isolation",
+        "-w",
+        folder,
+        REPO_ROOT,
+    )
     run(sys.executable, "-m", "venv", "--without-pip", folder / "venv")
     (wheel,) = folder.glob("edgekube-*.whl")
     pip = (sys.executable, "-m", "pip", "--python", folder / "venv")

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from e2e.harness import BIN, eventually, running_lab
+from tests.support.e2e.harness import BIN, eventually, running_lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 

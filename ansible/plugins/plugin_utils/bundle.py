@@ -1,4 +1,4 @@
-"""Select the files that a host needs from a bundle, the output of `edgekube bundle` or `make deb`."""
+"""Select the files that a host needs from a bundle, the output of `edgekube bundle` or `make dist`."""
 
 import io
 import re

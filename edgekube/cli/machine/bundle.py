@@ -11,7 +11,7 @@ from edgekube.provision import bundle
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     for name, kind, metavar, text in (
-        ("--package", Path, "DEB", "edgekube's package (make deb); default: those in ./dist"),
+        ("--package", Path, "DEB", "edgekube's package (make dist); default: those in ./dist"),
         (
             "--release",
             dns_label,
@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
         return 0
     packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
     if not packages:
-        raise UsageError("there is no package in ./dist: run `make deb`, or name one by --package")
+        raise UsageError("there is no package in ./dist: run `make dist`, or name one by --package")
     for file in (*packages, *options.image):
         if not file.is_file():
             raise UsageError(f"{file}: no such file")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from e2e.harness import eventually
-from e2e.manifests import IMAGE
+from tests.support.e2e.harness import eventually
+from tests.support.e2e.manifests import IMAGE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -2,7 +2,7 @@
 ExecSync by the OCI runtime itself (`crun exec`), as CRI-O does it: for probes, which run every few seconds.
 
 An exec of podman's starts a monitor and a second podman, and syncs its database to the flash several times
-(tests/bench/exec_probe.py). Here the command gets the `process` of the container's own configuration: its user,
+(tests/benchmarks/exec_probe.py). Here the command gets the `process` of the container's own configuration: its user,
 capabilities, environment and limits (OCI runtime specification, config.md).
 """
 

@@ -1,0 +1,133 @@
+"""The built-in commands on simulated macOS and Windows, and with each kind of standard input."""
+
+import json
+import os
+import sys
+from importlib.metadata import distribution, packages_distributions
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.support.paths import REPO_ROOT
+from tests.support.served_api import serving
+from tests.support.streaming_node import connected, start_pod
+
+PROGRAM = REPO_ROOT / "tests/support/simulated_platform.py"
+EDGEKUBE = Path(sys.executable).with_name("edgekube")
+LINUX = ("fcntl", "pwd", "grp", "spwd", "termios", "tty", "pty", "resource", "syslog", "posix", "asyncio")
+"""Of the standard library; asyncio needs fcntl, and is slow to load."""
+APP = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, labels: {app: web, tier: front}}
+spec:
+  replicas: 2
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {containers: [{name: c, image: "localhost/x:1"}]}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: settings}
+data: {a: "1"}
+"""
+
+
+def installed(platform):
+    """The distributions that `pip install edgekube` brings on a platform."""
+    environment = {
+        "sys_platform": platform,
+        "platform_machine": "arm64",
+        "platform_system": platform,
+        "extra": "",
+    }
+    found = set()
+    left = ["edgekube"]
+    while left:
+        name = canonicalize_name(left.pop())
+        if name not in found:
+            found.add(name)
+            needed = [Requirement(text) for text in distribution(name).requires or ()]
+            left += [each.name for each in needed if not each.marker or each.marker.evaluate(environment)]
+    return found
+
+
+def barred(platform):
+    """Modules that cannot be imported there."""
+    there = installed(platform)
+    packages = packages_distributions()
+    foreign = [
+        name for name, owners in packages.items() if not there & {canonicalize_name(each) for each in owners}
+    ]
+    assert {"cryptography", "uvloop", "aiomqtt"} <= set(foreign)
+    return ",".join([*LINUX, *foreign])
+
+
+async def elsewhere(cluster, platform, *lines):
+    """Run command lines in one process of that platform; return code, output and errors of each."""
+    env = {**os.environ, "KUBECONFIG": str(cluster.config), "PATH": ""}
+    command = (sys.executable, PROGRAM, platform, barred(platform))
+    text = await cluster.run(*command, stdin=json.dumps(lines), env=env)
+    return json.loads(text)
+
+
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+async def test_verbs_on_computers_without_linux(world, tmp_path, platform):
+    manifest = tmp_path / "app.yaml"
+    manifest.write_text(APP)
+    answers = await elsewhere(
+        world,
+        platform,
+        ["apply", "-f", str(manifest)],
+        ["get", "deploy", "web", "-o", "yaml"],
+        ["token", "create"],
+        ["token", "list"],
+        ["version"],
+        ["delete", "-f", str(manifest), "--wait=false"],
+        ["up"],
+        ["port-forward", "pod/x", "80"],
+    )
+    expected = (
+        "deployment.apps/web created\nconfigmap/settings created\n",
+        "kind: Deployment",
+        "edge1::",
+        "made by edgekube token create",
+        "Server Version:",
+        'configmap "settings" deleted',
+    )
+    for (code, out, err), text in zip(answers[:-2], expected, strict=True):
+        assert (code, err) == (0, ""), (code, out, err)
+        assert text in out
+    assert "works on Linux only" in answers[-2][0]
+    assert '"port-forward" requires kubectl' in answers[-1][0]
+
+
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+async def test_streams_on_computers_without_linux(schemas, tmp_path, platform):
+    async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
+        await start_pod(cluster)
+        logs, hello, fail = await elsewhere(
+            cluster,
+            platform,
+            ["logs", "p"],
+            ["exec", "p", "--", "hello", "there"],
+            ["exec", "p", "--", "fail"],
+        )
+    assert logs == [0, "one\ntwo\n", ""]
+    assert hello == [0, "hello there\n", ""]
+    assert fail[0] == 3
+
+
+@pytest.mark.parametrize("source", ["file", "null", "pipe"])
+async def test_standard_input_may_be_anything(schemas, tmp_path, source):
+    data = os.urandom(300_000).hex()
+    (tmp_path / "data").write_text(data)
+    ends = {"file": f"< {tmp_path}/data", "null": "< /dev/null", "pipe": ""}
+    async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
+        await start_pod(cluster)
+        line = f"exec {EDGEKUBE} --kubeconfig {cluster.config} exec -i p -- cat {ends[source]}"
+        said = await cluster.run("/bin/sh", "-c", line, stdin=data, env={**os.environ, "PATH": ""})
+    assert said == ("" if source == "null" else data)

@@ -1,0 +1,96 @@
+"""Names as programs in pods ask for them: by the search list and `ndots` of their own resolv.conf."""
+
+import json
+import sys
+
+import pytest
+
+from tests.support.e2e.harness import eventually
+from tests.support.e2e.manifests import IMAGE
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+
+PETS = f"""
+apiVersion: v1
+kind: Service
+metadata: {{name: pets}}
+spec: {{clusterIP: None, selector: {{app: pet}}, ports: [{{port: 8080}}]}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: shop}}
+spec: {{selector: {{app: pet}}, ports: [{{name: http, port: 8080}}]}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: alias}}
+spec: {{type: ExternalName, externalName: shop.SPACE.svc.cluster.local}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: rex, labels: {{app: pet}}}}
+spec:
+  hostname: rex
+  subdomain: pets
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: {IMAGE}
+    command: [sh, -c, "mkdir /w; hostname -f > /w/index.html; exec httpd -f -p 8080 -h /w"]
+    readinessProbe: {{httpGet: {{path: /, port: 8080}}, periodSeconds: 1}}
+"""
+KNOWN = (
+    "shop",
+    "shop.SPACE",
+    "shop.SPACE.svc",
+    "shop.SPACE.svc.cluster.local",
+    "shop.SPACE.svc.cluster.local.",
+    "alias",
+)
+HEADLESS = ("pets", "rex.pets", "rex.pets.SPACE.svc.cluster.local")
+UNKNOWN = ("dog", "dog.pets", "shop.elsewhere", "shop.SPACE.svc.cluster", "shop.")
+LIBRARY = """
+import json, socket, sys
+def find(name):
+    try:
+        return sorted({item[4][0] for item in socket.getaddrinfo(name, 80, type=socket.SOCK_STREAM)})
+    except socket.gaierror as error:
+        return error.strerror
+print(json.dumps({name: find(name) for name in sys.argv[1:]}))
+"""
+IN_POD = 'mount --bind "$1" /etc/resolv.conf; shift; exec "$@"'
+
+
+def test_short_and_long_names_from_a_pod(cluster, space, k, tmp_path):
+    """The C library's resolver in the pod's network, with the pod's settings: a static busybox has none to trust."""
+    k("apply", "-f", "-", stdin=PETS.replace("SPACE", space))
+    k("wait", "--for=condition=Ready", "pod/rex", "--timeout=60s", timeout=70)
+    pod = json.loads(k("get", "pod", "rex", "-o", "json"))
+    settings = tmp_path / "resolv.conf"
+    settings.write_text(k("exec", "rex", "--", "cat", "/etc/resolv.conf"))
+    inside = (
+        "unshare",
+        "-m",
+        "sh",
+        "-ec",
+        IN_POD,
+        "sh",
+        str(settings),
+        "nsenter",
+        f"--net=/run/netns/ek-{pod['metadata']['uid']}",
+        sys.executable,
+        "-I",
+        "-c",
+        LIBRARY,
+    )
+
+    def ask(*names):
+        said = cluster.inside(*inside, *(name.replace("SPACE", space) for name in names))
+        assert said.returncode == 0, said.stderr
+        return list(json.loads(said.stdout).values())
+
+    shop = [json.loads(k("get", "service", "shop", "-o", "json"))["spec"]["clusterIP"]]
+    eventually(lambda: ask("pets") == [[pod["status"]["podIP"]]], "the headless Service is known")
+    assert ask(*KNOWN) == [shop] * len(KNOWN)
+    assert ask(*HEADLESS) == [[pod["status"]["podIP"]]] * len(HEADLESS)
+    assert all(isinstance(answer, str) for answer in ask(*UNKNOWN)), ask(*UNKNOWN)

@@ -1,0 +1,120 @@
+"""An emulated arm64 board without a battery for its clock. The firmware's stand-in boots it from its FAT partition."""
+
+import contextlib
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.boards import cards, firmware, image
+from tests.support.machines.images import remove, run
+from tests.support.machines.nspawn import LAPTOP, NETWORK, Lan, ip, mac
+
+HOST = 30
+ADDRESS = f"{NETWORK}.{HOST}"
+CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 systemd.journald.forward_to_console=1 address={ADDRESS}/24 gateway={LAPTOP}\n"
+# One processor: on a busy machine two spend their time waiting for each other.
+QEMU = (
+    *(
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "qemu-system-aarch64",
+        "-M",
+        "virt",
+        "-cpu",
+        "cortex-a72",
+        "-accel",
+        "tcg",
+    ),
+    *("-smp", "1", "-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
+    *(
+        "-device",
+        "i6300esb",
+        "-device",
+        "virtio-rng-pci",
+        "-netdev",
+        "tap,id=lan,ifname=board,script=no,downscript=no",
+    ),
+    *("-device", f"virtio-net-pci,netdev=lan,romfile=,mac={mac(HOST)}"),
+)
+# On a Pi the kernel hands this argument of reboot(2) to the firmware.
+TRYBOOT = "Restarting system with command '0 tryboot'"
+
+
+def flash(folder: Path) -> Path:
+    """Make a boot folder like that of Raspberry Pi OS 12, with a kernel that runs here."""
+    cards.write_files(cards.flash(folder, "pi-os-12"), {"cmdline.txt": CMDLINE})
+    shutil.copy(image.kernel(), folder / "kernel8.img")
+    shutil.copy(image.initramfs(), folder / "initramfs8")
+    return folder
+
+
+class Emulator:
+    """It has power while the file `plug` exists. A power cut loses what its kernel has not written."""
+
+    def __init__(self, lan: Lan) -> None:
+        self.lan = lan
+        self.plug, self.disk, self.card = (lan.directory / name for name in ("plug", "root.img", "boot.img"))
+        self.boots: list[firmware.Boot] = []
+        self._ended = threading.Event()
+        self._off = threading.Event()
+
+    @contextlib.contextmanager
+    def running(self, boot: Path, package: Path) -> Iterator[None]:
+        image.write_disk(self.disk, package)
+        run("mkfs.vfat", "-C", "-F", "32", self.card, 256 << 10)
+        run("mcopy", "-s", "-i", self.card, *boot.iterdir(), "::")
+        ip(self.lan.namespace, "tuntap add board mode tap", "link set board master lan up")
+        self.plug.touch()
+        thread = threading.Thread(target=self._supervise)
+        thread.start()
+        try:
+            yield
+        finally:
+            self._ended.set()
+            thread.join()
+
+    def cut_power(self) -> None:
+        """Pull the plug, and put it back."""
+        self._off.clear()
+        self.plug.unlink()
+        assert self._off.wait(60)
+        self.plug.touch()
+
+    def console(self, boot: int = -1) -> str:
+        file = self.lan.directory / f"console-{boot % len(self.boots)}.log"
+        return file.read_text(errors="replace") if file.exists() else ""
+
+    def _supervise(self) -> None:
+        tryboot = False
+        while not self._ended.wait(0.1):
+            if not self.plug.exists():
+                tryboot = False
+                self._off.set()
+                continue
+            with subprocess.Popen(self._command(tryboot=tryboot), stdin=subprocess.DEVNULL) as qemu:
+                while qemu.poll() is None and self.plug.exists() and not self._ended.wait(0.1):
+                    pass
+                qemu.kill()
+            assert qemu.returncode <= 0, "qemu failed"
+            tryboot = TRYBOOT in self.console()
+
+    def _command(self, *, tryboot: bool) -> list[str]:
+        folder = self.lan.directory / "loaded"
+        remove(folder)
+        folder.mkdir()
+        # Like the firmware, read a file system that was not unmounted.
+        run("env", "MTOOLS_SKIP_CHECK=1", "mcopy", "-s", "-i", self.card, "::*", folder)
+        boot = firmware.load(folder, tryboot=tryboot)
+        # Only Raspberry Pi's kernels know cgroup_enable=; for Debian's the stand-in does what they do.
+        cmdline = (
+            boot.cmdline.replace("cgroup_disable=memory", "") if boot.has_memory_cgroup else boot.cmdline
+        )
+        words = [*QEMU, "-kernel", boot.kernel, "-initrd", boot.initramfs, "-append", cmdline]
+        for file in (self.disk, self.card):
+            words += ["-drive", f"file={file},format=raw,if=virtio,cache=unsafe"]
+        words += ["-serial", f"file:{self.lan.directory}/console-{len(self.boots)}.log"]
+        self.boots.append(boot)
+        return self.lan.command(words)

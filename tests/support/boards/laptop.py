@@ -1,0 +1,60 @@
+"""The laptop of a LAN without a way out: it runs the server, and prepares cards."""
+
+import subprocess
+from pathlib import Path
+
+from tests.support.e2e.harness import BIN, eventually
+from tests.support.machines.nspawn import LAPTOP, Lan
+
+
+class Laptop:
+    def __init__(self, lan: Lan) -> None:
+        self.lan = lan
+        self.kubeconfig = lan.directory / "server/admin.kubeconfig"
+
+    def __enter__(self):
+        self.start_server()
+        return self
+
+    def __exit__(self, *_):
+        self.stop_server()
+
+    def start_server(self) -> None:
+        words = [BIN / "edgekube", "server", "--data-dir", self.kubeconfig.parent, "--advertise", LAPTOP]
+        with (self.lan.directory / "server.log").open("a") as log:
+            command = self.lan.command(["setpriv", "--pdeathsig", "TERM", *words])
+            self.server = subprocess.Popen(command, stdout=log, stderr=log)
+        ready = [BIN / "kubectl", "--kubeconfig", self.kubeconfig, "get", "--raw", "/readyz"]
+        eventually(
+            lambda: self.kubeconfig.exists() and not self.lan.attempt(ready).returncode,
+            "the server is ready",
+            300,
+        )
+
+    def stop_server(self) -> None:
+        self.server.terminate()
+        self.server.wait()
+
+    def kubectl(self, *words: str) -> str:
+        return self.lan.run([BIN / "kubectl", "--kubeconfig", self.kubeconfig, *words], timeout=None)
+
+    def prepare(self, boot: Path, name: str, *more: object) -> None:
+        token = self.lan.directory / "token"
+        token.write_text(self.lan.run([BIN / "edgekube", "token", "create", "--kubeconfig", self.kubeconfig]))
+        joining = ["--name", name, "--server", f"https://{LAPTOP}:6443", "--token-file", token]
+        self.lan.run(
+            [
+                BIN / "edgekube",
+                "board",
+                "prepare",
+                boot,
+                *joining,
+                "--ssh-key",
+                self.lan.directory / "key.pub",
+                *more,
+            ]
+        )
+
+    def await_ready(self, name: str, seconds: float) -> None:
+        for state in ("create", "condition=Ready"):
+            self.kubectl("wait", f"--for={state}", f"node/{name}", f"--timeout={seconds}s")

@@ -1,0 +1,55 @@
+"""Helpers that submit certificate signing requests and run the signer."""
+
+import asyncio
+import base64
+from datetime import UTC, datetime
+
+from cryptography import x509
+
+from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
+from edgekube.api.resource import Key
+from edgekube.api.types import certificates_v1, meta_v1
+from edgekube.controllers.certificates import signers
+from edgekube.lib import pki
+
+CLIENT = ("digital signature", "client auth")
+
+
+def pkcs10(subject, *, hosts=()):
+    builder = x509.CertificateSigningRequestBuilder().subject_name(pki._name(subject))
+    names = pki._alternatives(hosts or subject.hosts)
+    if names:
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    csr = builder.sign(pki._private(pki.new_key()), pki.hashes.SHA256())
+    return base64.b64encode(csr.public_bytes(pki.serialization.Encoding.PEM)).decode()
+
+
+def request(name, subject, signer_name, usages, **spec):
+    spec = certificates_v1.CertificateSigningRequestSpec(
+        request=pkcs10(subject), signer_name=signer_name, usages=usages, **spec
+    )
+    return certificates_v1.CertificateSigningRequest(metadata=meta_v1.ObjectMeta(name=name), spec=spec)
+
+
+class Desk:
+    """The loop beside an API server, with a clock to turn."""
+
+    def __init__(self, client):
+        self.client = client
+        self.ahead = 0.0
+
+    def clock(self):
+        return datetime.now(UTC).timestamp() + self.ahead
+
+    async def until(self, name, state):
+        async with asyncio.timeout(20):
+            while True:
+                found = await self.client.get(CERTIFICATE_SIGNING_REQUESTS, Key("", name))
+                if signers.request_state(found.status) == state:
+                    return found
+                await asyncio.sleep(0.01)
+
+    async def approve(self, name):
+        condition = {"type": "Approved", "status": "True", "reason": "Test", "message": "yes"}
+        patch = {"status": {"conditions": [condition]}}
+        await self.client.patch(CERTIFICATE_SIGNING_REQUESTS, Key("", name), patch, subresource="approval")

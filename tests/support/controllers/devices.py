@@ -1,0 +1,38 @@
+"""Helpers for tests of dynamic resource allocation."""
+
+import asyncio
+
+from edgekube.api.kinds.core_v1 import PODS
+
+
+async def create(client, row, name, spec):
+    await client.create(
+        row,
+        {
+            "apiVersion": row.api_version,
+            "kind": row.kind,
+            "metadata": {"name": name, "namespace": "default"},
+            "spec": spec,
+        },
+    )
+
+
+async def pod(client, name, *, limit="", claim=None, **spec):
+    resources = {"limits": {f"edgekube.io/{limit}": "1"}} if limit else {"claims": [{"name": "c"}]}
+    claims = [{"name": "c", **claim}] if claim else []
+    await create(
+        client,
+        PODS,
+        name,
+        {
+            "containers": [{"name": "c", "image": "i", "resources": resources}],
+            "resourceClaims": claims,
+            **spec,
+        },
+    )
+
+
+async def until(condition):
+    async with asyncio.timeout(100):  # The scheduler backs off for up to 10 s.
+        while not condition():
+            await asyncio.sleep(0.05)

@@ -1,0 +1,146 @@
+"""Fixtures that run the dashboards against an in-process API server with simulated Nodes."""
+
+import asyncio
+import json
+import subprocess
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.resource import Key
+from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
+from edgekube.apiserver.server import ApiServerConfig
+from edgekube.app.server.config import tls_context
+from edgekube.app.server.dashboards.leader import Dashboards
+from edgekube.cli import main
+from edgekube.config.listeners import listening_sockets
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.control.informer import Informers
+from edgekube.lib.aio import drop
+from edgekube.lib.clock import format_time
+from edgekube.security import credentials
+from tests.support.ports import free_port
+
+
+async def until(check, seconds=60):
+    async with asyncio.timeout(seconds):
+        while not (found := check()):
+            await asyncio.sleep(0.02)
+    return found
+
+
+def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
+    node = {
+        "cpu": {"usageNanoCores": int(cpu * 1e9)},
+        "memory": {"workingSetBytes": memory},
+        "board": sensors,
+        "fs": {"usedBytes": disk, "capacityBytes": 100},
+        "network": {"rxBytes": received, "txBytes": 0},
+        "today": {"dataBytes": received, "flashBytes": 0},
+    }
+    return json.dumps({"node": node}).encode()
+
+
+class Fleet:
+    def __init__(self, api, client, options):
+        self.client = client
+        self.informers = Informers(client)
+        self.dashboards = Dashboards(api, self.informers, options=options)
+        self.boards = self.dashboards.controller.boards
+
+    async def add(self, name, *, place="", model="raspberry-pi-4-model-b-rev-1.5", annotations=None, **state):
+        labels = {"edgekube.io/model": model, "topology.kubernetes.io/zone": place}
+        meta = {"name": name, "labels": labels, "annotations": annotations or {}}
+        await self.client.post(NODES, Key("", ""), "", {"metadata": meta, "status": self._status(**state)})
+
+    async def report(self, name, **state):
+        await self.client.patch(NODES, Key("", name), {"status": self._status(**state)}, subresource="status")
+
+    async def deploy(self, name, *, image="x", replicas=1):
+        labels = {"app": name}
+        template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": image}]}}
+        spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
+        await self.client.post(
+            DEPLOYMENTS, Key("default", ""), "", {"metadata": {"name": name}, "spec": spec}
+        )
+
+    def measure(self, name, **figures):
+        self.dashboards.controller.observe_summary(name, summary(**figures))
+
+    @staticmethod
+    def _status(*, ready="True", reason="", boot="first", ago=0, **true):
+        since = {"lastTransitionTime": format_time(time.time() - ago)}
+        conditions = [
+            {"type": kind, "status": "True", "message": text, **since} for kind, text in true.items()
+        ]
+        return {
+            "conditions": [{"type": "Ready", "status": ready, "reason": reason, **since}, *conditions],
+            "capacity": {"cpu": "4", "memory": "2Gi"},
+            "nodeInfo": {"bootID": boot, "kubeletVersion": "v1.37.0"},
+        }
+
+
+@pytest.fixture
+async def background():
+    """Start a coroutine that runs until the test ends."""
+    tasks = []
+
+    def start(coroutine):
+        tasks.append(asyncio.create_task(coroutine))
+        return tasks[-1]
+
+    yield start
+    await drop(*tasks)
+
+
+@pytest.fixture
+def options(tmp_path):
+    port = free_port()
+    return ServerOptions(
+        data_dir=tmp_path / "server",
+        cluster="farm",
+        bind=("127.0.0.1",),
+        port=port,
+        external_port=port,
+        dashboard_port=free_port(),
+        dashboard_broker_port=free_port(),
+    )
+
+
+@pytest.fixture
+def api_config():
+    users = {"admin-token": User("admin", (MASTERS,)), "joe-token": User("joe", (AUTHENTICATED,))}
+    return ApiServerConfig(tokens=users)
+
+
+@pytest.fixture
+async def served(api_server, options, background):
+    """The API on loopback, with a real server's keys and kubeconfig."""
+    paths = ServerPaths(options.data_dir)
+    secret = replace(credentials.prepare(options, paths), admin_token="admin-token")
+    task = background(api_server.serve(listening_sockets(options), tls_context(paths)))
+
+    async def edgekube(*words):
+        return await asyncio.to_thread(main.run, [*words, "--kubeconfig", str(paths.kubeconfig)])
+
+    return SimpleNamespace(paths=paths, secret=secret, task=task, edgekube=edgekube)
+
+
+@pytest.fixture
+async def fleet(api_server, api_client, options, background):
+    made = Fleet(api_server, api_client, options)
+    background(made.informers.run())
+    background(made.dashboards.run())
+    await made.boards.synced.wait()
+    return made
+
+
+@pytest.fixture
+def isolated(namespace):
+    """A network of loopback alone, for programs that would look for updates or devices."""
+    subprocess.run(("ip", "link", "set", "lo", "up"), check=True)

@@ -1,0 +1,115 @@
+"""Bundles of this checkout and of an earlier commit, for this machine's architecture."""
+
+import hashlib
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+from edgekube.lab import demo
+from tests.support.machines.images import CACHE, cached, remove, run
+from tests.support.paths import REPO_ROOT
+from tools.deb.version import PACKAGED
+
+BIN = Path(sys.executable).parent
+# What decides on all of a bundle but the package itself.
+RECIPE = ("tools/deb/files/control", "edgekube/provision/bundle.py", "edgekube/provision/install.sh")
+
+
+def current_package(architecture: str = "") -> Path:
+    """Return the package of the work tree, by default for this machine."""
+    names = run(
+        "git", "ls-files", "--cached", "--others", "--exclude-standard", *PACKAGED, cwd=REPO_ROOT
+    ).splitlines()
+    recipe = [(name, checksum(REPO_ROOT / name)) for name in sorted(names) if (REPO_ROOT / name).is_file()]
+    return _only(
+        cached(
+            f"{architecture or 'current'}-package",
+            recipe,
+            lambda output: _build(REPO_ROOT, output, architecture),
+        )
+    )
+
+
+def previous_package() -> Path:
+    """Return the package of the commit $PREVIOUS, by default of the last but one."""
+    commit = run("git", "rev-parse", os.environ.get("PREVIOUS") or "HEAD~1", cwd=REPO_ROOT).strip()
+
+    def build(output: Path) -> None:
+        with tempfile.TemporaryDirectory() as source:
+            run("git", "clone", "--shared", "--no-checkout", REPO_ROOT, source)
+            run("git", "checkout", commit, cwd=Path(source))
+            _build(Path(source), output)
+
+    return _only(cached("previous-package", commit, build))
+
+
+def broken_package(folder: Path) -> Path:
+    """Return a package of a later version whose server ends at once."""
+    root = folder / "broken"
+    version = "99"
+    run("dpkg-deb", "--raw-extract", current_package(), root)
+    run("sed", "-i", f"s/^Version: .*/Version: {version}/", root / "DEBIAN/control")
+    (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")
+    (server,) = root.rglob("edgekube/app/server/main.py")
+    server.write_text(f"{server.read_text()}\ndef run(*_, **__):\n    return 1\n")
+    for compiled in server.parent.glob("__pycache__/server.*"):
+        compiled.unlink()
+    run("dpkg-deb", "-Znone", "--build", root, folder)
+    return next(folder.glob("*.deb"))
+
+
+def bundle_of(package: Path, folder: Path, *, included: tuple[str, ...] = ()) -> Path:
+    """Make `folder` a bundle with the demo's image; only the first one asks the Debian mirror."""
+
+    def build(output: Path) -> None:
+        with tempfile.TemporaryDirectory() as images:
+            demo.place_image(Path(images))
+            more = [
+                *(f"--image={each}" for each in Path(images).iterdir()),
+                *(f"--include={each}" for each in included),
+            ]
+            run(BIN / "edgekube", "bundle", "--package", package, "--output", output, *more)
+
+    run(
+        "cp",
+        "-a",
+        cached("bundle", ([checksum(REPO_ROOT / name) for name in RECIPE], included), build),
+        folder,
+    )
+    (other,) = folder.glob("*.deb")
+    other.unlink()
+    run("cp", package, folder)
+    lines = [line for line in (folder / "SHA256SUMS").read_text().splitlines() if other.name not in line]
+    (folder / "SHA256SUMS").write_text("\n".join([*lines, f"{checksum(package)}  {package.name}\n"]))
+    return folder
+
+
+def checksum(file: Path) -> str:
+    return hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def _build(source: Path, output: Path, architecture: str = "") -> None:
+    architecture = architecture or run("dpkg", "--print-architecture").strip()
+    run(
+        sys.executable,
+        "-m",
+        "tools.deb",
+        "--fast",
+        "--arch",
+        architecture,
+        "--source",
+        source,
+        "--output",
+        output,
+        cwd=REPO_ROOT,
+    )
+
+
+def _only(folder: Path) -> Path:
+    """Return a cached package, and drop all but the last few of its kind."""
+    folder.touch()
+    kind = CACHE.glob(f"{folder.name.rpartition('-')[0]}-*/")
+    for old in sorted(kind, key=lambda path: path.stat().st_mtime)[:-4]:
+        remove(old)
+    return next(folder.glob("*.deb"))

@@ -1,0 +1,371 @@
+"""Booted Debian machines with systemd and ssh, on a LAN without a way out: containers of systemd-nspawn.
+
+They share this machine's kernel and clock, and are not allowed to change either.
+"""
+
+import fcntl
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from tests.support.machines import cgroups
+from tests.support.machines.images import CACHE, Image, output_of, remove, run
+from tests.support.paths import REPO_ROOT
+
+NETWORK = "10.60.0"
+LAPTOP = f"{NETWORK}.254"
+NAMESPACES = Path("/run/netns")
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+# The exit code by which systemd-nspawn says that the machine wants to boot again.
+REBOOT = 133
+# The user whom Raspberry Pi OS creates, and the password that `Machine.require_sudo_password` sets.
+USER = "pi"
+PASSWORD = "correct horse's $taple"
+PASSWORD_PROMPT = re.compile(rb"(\[sudo\] password for \S+|BECOME password|sudo password): $")
+NSPAWN = (
+    *("--quiet", "--boot", "--register=no", "--keep-unit", "--console=read-only", "--link-journal=no"),
+    *("--resolv-conf=off", "--timezone=off", "--setenv=SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1"),
+    *("--capability=all", "--drop-capability=CAP_SYS_TIME,CAP_SYS_MODULE,CAP_SYS_RAWIO,CAP_WAKE_ALARM"),
+    "--system-call-filter=@keyring bpf pidfd_getfd adjtimex clock_adjtime",
+    *("--bind=/dev/net/tun", "--bind=/dev/fuse"),
+)
+SSH_CONFIG = """\
+User root
+IdentityFile {key}
+IdentitiesOnly yes
+BatchMode yes
+StrictHostKeyChecking no
+UserKnownHostsFile /dev/null
+KexAlgorithms curve25519-sha256
+ConnectTimeout 10
+ServerAliveInterval 10
+LogLevel ERROR
+"""
+# What a program can leave behind, each as a command that prints a line for every item.
+LISTS = {
+    "files": "find / /run -xdev | grep -Ev '^(/tmp|/var/tmp|/run/systemd|/var/log/journal)/'",
+    "units": "systemctl list-unit-files --no-legend; systemctl list-units --no-legend --plain -t service,slice,scope,socket | cut -d' ' -f1",
+    "rules": "nft --stateless list ruleset; ip rule; ip route",
+    "mounts": "findmnt -rno TARGET,FSTYPE",
+    "links": "ls /sys/class/net; ip netns; ip -o -4 address | awk '{print $2, $4}'",
+    "cgroups": "find /sys/fs/cgroup -type d -not -path '*/system.slice*' -not -name '*.mount'",
+    "users": "cut -d: -f1 /etc/passwd /etc/group",
+    "packages": "dpkg-query -W | cut -f1",
+}
+
+
+@dataclass(frozen=True)
+class Lan:
+    """A bridge named `lan` in a network namespace, which is also the laptop. LANs of different names share nothing."""
+
+    name: str
+
+    @property
+    def directory(self) -> Path:
+        return CACHE / "lans" / self.name
+
+    @property
+    def namespace(self) -> str:
+        return f"fleet-{self.name}"
+
+    @property
+    def ssh_config(self) -> Path:
+        return self.directory / "ssh_config"
+
+    @property
+    def machines(self) -> list["Machine"]:
+        return [Machine(self, path.name) for path in sorted(self.directory.glob("machines/*"))]
+
+    def __enter__(self) -> Self:
+        self.destroy()
+        self.ensure()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.destroy()
+
+    def ensure(self) -> None:
+        """Make the LAN unless it is there."""
+        if not self.ssh_config.exists():
+            self.directory.mkdir(parents=True, mode=0o700)
+            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "key")
+            self.ssh_config.write_text(SSH_CONFIG.format(key=self.directory / "key"))
+        if not (NAMESPACES / self.namespace).exists():
+            run("ip", "netns", "add", self.namespace)
+            ip(self.namespace, f"link add lan address {mac(254)} up type bridge mcast_snooping 0")
+            ip(self.namespace, f"address add {LAPTOP}/24 dev lan", "link set lo up")
+
+    def destroy(self) -> None:
+        for machine in self.machines:
+            machine.destroy()
+        if (NAMESPACES / self.namespace).exists():
+            run("ip", "netns", "delete", self.namespace)
+        remove(self.directory)
+
+    def create(
+        self,
+        name: str,
+        image: Image,
+        *,
+        host: int,
+        binds: Mapping[str, Path] | None = None,
+        read_only: Mapping[str, Path] | None = None,
+        cmdline: str | None = None,
+        gateway: bool = True,
+        repository: bool = True,
+        unified: bool = False,
+    ) -> "Machine":
+        """Make a machine that is off, with the address 10.60.0.`host`.
+
+        `binds` and `read_only` map its paths to ours; `cmdline` is its /proc/cmdline. `gateway` gives it a default route,
+        which ends at the laptop. `unified` gives it cgroup v2 also on a host with v1, where it can then run no pods.
+        """
+        machine = Machine(self, name)
+        machine.directory.mkdir(parents=True)
+        run("cp", "-a", "--reflink=auto", image.root(), machine.path("/"))
+        machine.put(self.directory / "key.pub", "/etc/ssh/authorized_keys")
+        machine.path("/etc/hostname").write_text(f"{name}\n")
+        machine.path("/etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
+        read_only = dict(read_only or {})
+        if repository:
+            read_only["/srv/repository"] = image.repository()
+            shutil.copy(image.repository() / "Packages", machine.path("/srv/repository"))
+        else:
+            machine.path("/etc/apt/sources.list").write_text("")
+        run("chroot", machine.path("/"), "apt-get", "update")
+        if cmdline is not None:
+            machine.cmdline.write_text(f"{cmdline}\n")
+            read_only["/run/cmdline"] = machine.cmdline
+            machine.path("/etc/fstab").write_text("/run/cmdline /proc/cmdline none bind 0 0\n")
+        mounts = [f"--bind={ours}:{its}" for its, ours in (binds or {}).items()]
+        mounts += [f"--bind-ro={ours}:{its}" for its, ours in read_only.items()]
+        settings = {"host": host, "mounts": mounts, "gateway": gateway, "unified": unified}
+        (machine.directory / "settings.json").write_text(json.dumps(settings))
+        return machine
+
+    def command(self, words: Sequence[object]) -> list[str]:
+        """Return the command line that runs `words` on the laptop."""
+        return ["nsenter", f"--net={NAMESPACES / self.namespace}", *map(str, words)]
+
+    def attempt(
+        self, words: Sequence[object], *, stdin: str = "", timeout: float = 600, **options: Any
+    ) -> "subprocess.CompletedProcess[str]":
+        """Run a command on the laptop; `options` are those of subprocess.run."""
+        options.update(input=stdin, timeout=timeout, capture_output=True, errors="replace")
+        return subprocess.run(self.command(words), check=False, **options)
+
+    def run(self, words: Sequence[object], **options: Any) -> str:
+        return output_of(self.attempt(words, **options))
+
+
+@dataclass(frozen=True)
+class Machine:
+    """A machine on a LAN. All that is known about it is on disk, so that any process can operate it."""
+
+    lan: Lan
+    name: str
+
+    @property
+    def directory(self) -> Path:
+        return self.lan.directory / "machines" / self.name
+
+    @property
+    def namespace(self) -> str:
+        """The name of its network namespace and of its cgroups."""
+        return f"{self.lan.namespace}.{self.name}"
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        return json.loads((self.directory / "settings.json").read_text())
+
+    @property
+    def address(self) -> str:
+        return f"{NETWORK}.{self.settings['host']}"
+
+    @property
+    def cmdline(self) -> Path:
+        """The file that it sees as /proc/cmdline, if it was created with one."""
+        return self.directory / "cmdline"
+
+    def path(self, name: str) -> Path:
+        """Return where a file of its disk is on ours."""
+        return self.directory / "root" / name.lstrip("/")
+
+    def put(self, file: Path, name: str) -> None:
+        self.path(name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, self.path(name))
+
+    def attempt(self, script: str, **options: Any) -> "subprocess.CompletedProcess[str]":
+        """Run a shell command as root, by ssh."""
+        return self.lan.attempt(["ssh", "-F", self.lan.ssh_config, self.address, script], **options)
+
+    def run(self, script: str, **options: Any) -> str:
+        return output_of(self.attempt(script, **options))
+
+    def require_sudo_password(self) -> None:
+        """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does. Call this before the first boot."""
+        self.path("/etc/sudoers.d/pi").write_text(f"{USER} ALL=(ALL) ALL\n")
+        run("chroot", self.path("/"), "chpasswd", stdin=f"{USER}:{PASSWORD}\n")
+
+    def copy_clone(self) -> str:
+        """Copy this checkout into USER's home directory, and return its path on the machine."""
+        clone = f"/home/{USER}/edgekube"
+        self.path(clone).mkdir()
+        copy = f"git ls-files -zco --exclude-standard | tar --null -T - -c | tar -x -C {self.path(clone)}"
+        run("sh", "-c", copy, cwd=REPO_ROOT)
+        return clone
+
+    def attempt_in_terminal(
+        self, script: str, *, timeout: int = 900, respond: Callable[[str], str] = lambda _screen: ""
+    ) -> "subprocess.CompletedProcess[str]":
+        """Run a Bash script as USER in a terminal, and type PASSWORD at each password prompt.
+
+        The script stops at the first command that fails. The result's `stdout` is all that the terminal showed.
+        After each piece of output, `respond` receives everything shown so far and returns the keys to type.
+        """
+        ssh = ["ssh", "-tt", "-F", self.lan.ssh_config, "-l", USER, self.address]
+        command = self.lan.command(["timeout", timeout, *ssh, f"TERM=dumb bash -lec {shlex.quote(script)}"])
+        screen = bytearray()
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0
+        ) as process:
+            while chunk := process.stdout.read(65536):
+                screen += chunk
+                if PASSWORD_PROMPT.search(screen[-100:]):
+                    process.stdin.write(f"{PASSWORD}\n".encode())
+                elif keys := respond(screen.decode(errors="replace").replace("\r", "")):
+                    process.stdin.write(keys.encode())
+        text = screen.decode(errors="replace").replace("\r", "")
+        return subprocess.CompletedProcess([script], process.returncode, text, "")
+
+    def run_in_terminal(self, script: str, **options: Any) -> str:
+        return output_of(self.attempt_in_terminal(script, **options))
+
+    def wait_until(self, script: str, *, seconds: float = 180) -> str:
+        """Return the output of a shell command as soon as it succeeds."""
+        deadline = time.monotonic() + seconds
+        while (result := self.attempt(script)).returncode and time.monotonic() < deadline:
+            time.sleep(0.5)
+        if result.returncode == 255:
+            result.stderr += (self.directory / "console.log").read_text(errors="replace")[-3000:]
+        return output_of(result)
+
+    def wait_for_ssh(self) -> None:
+        self.wait_until("test ! -e /run/nologin")
+
+    def journal(self, unit: str = "edgekube*", *, lines: int = 60) -> str:
+        return self.attempt(f"journalctl --no-pager -n {lines} -u '{unit}'").stdout
+
+    def state(self) -> dict[str, set[str]]:
+        """Return the lists of its files, units, packet rules, mounts, links, cgroups, users and packages."""
+        parts = self.run("; echo ===; ".join(LISTS.values())).split("===\n")
+        lines = ({" ".join(line.split()) for line in part.splitlines()} for part in parts)
+        return dict(zip(LISTS, lines, strict=True))
+
+    def is_on(self) -> bool:
+        with (self.directory / "power.lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    def start(self) -> None:
+        self.power_on()
+        self.wait_for_ssh()
+
+    def power_on(self) -> None:
+        if self.is_on():
+            return
+        (self.directory / "powered").touch()
+        command = [
+            "setsid",
+            "--fork",
+            sys.executable,
+            "-m",
+            "tests.support.machines",
+            self.lan.name,
+            "supervise",
+            self.name,
+        ]
+        with (
+            (self.directory / "power.lock").open() as lock,
+            (self.directory / "console.log").open("a") as log,
+        ):
+            # The supervisor inherits the lock, and holds it for as long as it lives.
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            subprocess.run(command, cwd=REPO_ROOT, stdin=lock, stdout=log, stderr=log, check=True)
+
+    def power_off(self) -> None:
+        """Cut the power. Unlike a board it loses nothing that was written and not synced."""
+        (self.directory / "powered").unlink(missing_ok=True)
+        # The cable first: a dead board closes no connections.
+        self._unplug()
+        while self.is_on():
+            cgroups.remove(self.namespace)
+            time.sleep(0.05)
+        self._release()
+
+    def reboot(self) -> None:
+        before = self.run(f"cat {BOOT_ID}").strip()
+        self.attempt("systemctl reboot")
+        self.wait_until(f"! grep -q {before} {BOOT_ID}", seconds=300)
+
+    def destroy(self) -> None:
+        self.power_off()
+        remove(self.directory)
+
+    def supervise(self) -> None:
+        """Run the machine until it is off. Each boot gets a new network namespace and new cgroups, as from a new kernel."""
+        unified = self.settings["unified"] or cgroups.is_unified()
+        command = [
+            *("env", f"SYSTEMD_NSPAWN_UNIFIED_HIERARCHY={unified:d}", "SYSTEMD_NSPAWN_LOCK=0"),
+            *("SYSTEMD_NSPAWN_API_VFS_WRITABLE=network", "systemd-nspawn", *NSPAWN, *self.settings["mounts"]),
+            *(f"--machine={self.namespace}", f"--hostname={self.name}", f"--directory={self.path('/')}"),
+            f"--network-namespace-path={NAMESPACES / self.namespace}",
+        ]
+        code = REBOOT
+        self._release()
+        while code == REBOOT and (self.directory / "powered").exists():
+            self._plug()
+            code = subprocess.call(
+                command, stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.enter(self.namespace)
+            )
+            self._release()
+
+    def _plug(self) -> None:
+        host = self.settings["host"]
+        run("ip", "netns", "add", self.namespace)
+        peer = f"peer name eth0 address {mac(host)} netns {self.namespace}"
+        ip(self.lan.namespace, f"link add port{host} master lan up type veth {peer}")
+        ip(self.namespace, f"address add {self.address}/24 brd + dev eth0", "link set eth0 up")
+        if self.settings["gateway"]:
+            ip(self.namespace, f"route add default via {LAPTOP}")
+
+    def _unplug(self) -> None:
+        subprocess.run(
+            ["ip", "-n", self.namespace, "link", "delete", "eth0"], capture_output=True, check=False
+        )
+
+    def _release(self) -> None:
+        cgroups.remove(self.namespace)
+        if (NAMESPACES / self.namespace).exists():
+            self._unplug()
+            run("ip", "netns", "delete", self.namespace)
+        remove(Path("/run/systemd/nspawn/propagate", self.namespace))
+
+
+def mac(host: int) -> str:
+    return f"02:00:0a:3c:00:{host:02x}"
+
+
+def ip(namespace: str, *commands: str) -> None:
+    run("ip", "-n", namespace, "-batch", "-", stdin="\n".join(commands) + "\n")

@@ -1,0 +1,151 @@
+"""Both adapters in a cluster: node1 is an instance of EC2 that runs Docker, node2 a board."""
+
+import json
+import shlex
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from edgekube.lab.lab import PROGRAM
+from edgekube.network import netns
+from tests.support.e2e.harness import IMAGE, eventually, running_lab
+from tests.system.adapters import dockerd
+from tests.system.adapters.aws import REGION, ZONE, running_aws
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore")]
+PORT = 5000
+MANIFESTS = f"""
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {{name: ebs}}
+provisioner: cloud.edgekube.io
+volumeBindingMode: WaitForFirstConsumer
+allowedTopologies: [{{matchLabelExpressions: [{{key: topology.kubernetes.io/region, values: [{REGION}]}}]}}]
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: data}}
+spec: {{storageClassName: ebs, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: web, labels: {{app: web}}}}
+spec:
+  terminationGracePeriodSeconds: 1
+  volumes: [{{name: data, persistentVolumeClaim: {{claimName: data}}}}]
+  containers:
+  - name: web
+    image: {IMAGE}
+    command: [sh, -c, "hostname >>/data/index.html; sync; echo started; httpd -f -p 8080 -h /data"]
+    volumeMounts: [{{name: data, mountPath: /data}}]
+    readinessProbe: {{httpGet: {{port: 8080}}, periodSeconds: 1}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: web}}
+spec: {{type: LoadBalancer, selector: {{app: web}}, ports: [{{port: 80, targetPort: 8080, nodePort: 30080}}]}}
+"""
+
+
+@pytest.fixture
+def disk(tmp_path):
+    """What the cloud would plug in."""
+    subprocess.run(["truncate", "--size=32M", tmp_path / "disk"], check=True)
+    device = subprocess.check_output(["losetup", "--find", "--show", tmp_path / "disk"], text=True).strip()
+    yield device
+    subprocess.run(["losetup", "--detach", device], check=True)
+
+
+@pytest.fixture
+def tools(tmp_path):
+    (tmp_path / "aws.json").write_text('{"key": "AKIATEST", "secret": "test"}')
+    cloud = f"libcloud://ec2?region={REGION}&credentials={tmp_path}/aws.json&endpoint=http://127.0.0.1:{PORT}"
+    with tempfile.TemporaryDirectory() as root:
+        daemon = shlex.join(dockerd.command(Path(root), "/"))
+        runtime = f"docker://{root}/docker.sock?data-root={root}"
+        programs = {
+            "master": ("sh", "-c", f"exec \"$@\" --cloud '{cloud}'", "-", *PROGRAM),
+            "node1": (
+                "sh",
+                "-c",
+                f"pidof dockerd || {daemon} & exec \"$@\" --runtime '{runtime}'",
+                "-",
+                *PROGRAM,
+            ),
+        }
+        with running_lab(tmp_path, name="adapters", nodes=2, programs=programs) as made:
+            yield made
+
+
+def test_a_pod_with_a_disk_behind_a_load_balancer(disk, tools, tmp_path):
+    def on_master():
+        with running_aws(tmp_path, PORT) as aws:
+            machine = aws.launch("node1", tools.lab.address("node1"))
+            serve(tools, aws, machine, disk)
+            free(tools, aws, machine)
+
+    netns.run_inside(Path(f"/proc/{tools.lab.machine('master').handle.pid}/ns/net"), on_master)
+
+
+def kubectl(tools, *words, **options):
+    return tools.kubectl("--server=https://127.0.0.1:6443", *words, **options)
+
+
+def get(tools, *words):
+    return json.loads(kubectl(tools, "get", *words, "-o", "json"))
+
+
+def serve(tools, aws, machine, disk):
+    lab = tools.lab
+    kubectl(tools, "wait", "node/node1", "--for=jsonpath={.spec.providerID}", "--timeout=120s", timeout=150)
+    kubectl(tools, "apply", "-f", "-", stdin=MANIFESTS)
+    (volume,) = eventually(
+        lambda: [each for each in claimed(aws) if each["Attachments"]], "the disk is attached"
+    )
+    link = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_" + volume["VolumeId"].replace("-", "")
+    plug = f"mkdir -p /dev/disk; mount -t tmpfs test /dev/disk; mkdir /dev/disk/by-id; ln -s {disk} {link}"
+    for boots in (1, 2):
+        lab.power("node1", "on")
+        lab.run("node1", ["sh", "-ec", plug]).check_returncode()
+        fetch = [
+            "busybox",
+            "timeout",
+            "3",
+            "busybox",
+            "wget",
+            "-qO-",
+            f"http://{lab.address('node2')}:30080/",
+        ]
+        eventually(
+            lambda fetch=fetch, boots=boots: lab.run("client1", fetch).stdout == "web\n" * boots,
+            "the pod answers from its disk",
+            180,
+        )
+        if boots == 1:
+            lab.power("node1", "off")
+    kubectl(tools, "wait", "pod/web", "--for=jsonpath={.status.containerStatuses[0].restartCount}=1")
+    assert kubectl(tools, "logs", "web") == kubectl(tools, "logs", "--previous", "web") == "started\n"
+    assert kubectl(tools, "exec", "web", "--", "wget", "-qO-", "http://web.default/") == "web\nweb\n"
+    assert get(tools, "pod/web")["status"]["containerStatuses"][0]["containerID"].startswith("docker://")
+    node = get(tools, "node/node1")
+    assert node["metadata"]["labels"]["topology.kubernetes.io/zone"] == ZONE
+    assert {"type": "ExternalIP", "address": machine["PublicIpAddress"]} in node["status"]["addresses"]
+    assert get(tools, "service/web")["status"]["loadBalancer"]["ingress"] == [
+        {"hostname": aws.balancers()[0]["DNSName"]}
+    ]
+
+
+def free(tools, aws, machine):
+    kubectl(tools, "delete", "-f", "-", stdin=MANIFESTS)
+    eventually(lambda: not claimed(aws) and not aws.balancers(), "disk and load balancer are deleted")
+    aws.ec2.terminate_instances(InstanceIds=[machine["InstanceId"]])
+    for node in ("node2", "node1"):
+        tools.lab.power(node, "off")
+    kubectl(tools, "wait", "node/node1", "--for=delete", "--timeout=150s", timeout=180)
+    assert kubectl(tools, "get", "nodes", "-o", "name") == "node/node2\n"
+
+
+def claimed(aws):
+    return aws.ec2.describe_volumes(Filters=[{"Name": "tag:Name", "Values": ["pvc-*"]}])["Volumes"]

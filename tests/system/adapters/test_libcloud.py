@@ -1,0 +1,108 @@
+"""The libcloud provider against moto's server."""
+
+from dataclasses import replace
+
+import pytest
+
+from edgekube.cloud.base import AddressUnavailable, BadCloudConfig, CloudError, CloudNode, InstanceMetadata
+from edgekube.cloud.open import open_cloud
+from tests.contract.test_cloud import (
+    balancer,
+    test_each_step_of_a_disks_life_may_be_repeated,  # noqa: F401 - with `disks` below
+)
+from tests.system.adapters.aws import REGION, ZONE, running_aws
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+
+@pytest.fixture(scope="module")
+def aws(tmp_path_factory):
+    with running_aws(tmp_path_factory.mktemp("aws")) as made:
+        yield made
+
+
+@pytest.fixture
+def disks(aws):
+    machines = [aws.launch("disks", f"10.50.0.{n}")["InstanceId"] for n in (5, 6)]
+    return open_cloud(aws.url).volumes, ZONE, [f"libcloud://ec2/{REGION}/{each}" for each in machines]
+
+
+async def test_only_a_machine_that_was_in_this_cloud_is_ever_gone(aws):
+    def look(node, url=aws.url):
+        return open_cloud(url).instances.instance(node)
+
+    machine = aws.launch("vm", "10.50.0.7")
+    node = CloudNode(name="vm", addresses=("10.50.0.7",))
+    identity = f"libcloud://ec2/{REGION}/{machine['InstanceId']}"
+    assert await look(node) == InstanceMetadata(
+        zone=ZONE,
+        region=REGION,
+        type="t4g.small",
+        provider_id=identity,
+        external_addresses=(machine["PublicIpAddress"],),
+    )
+    for board in (replace(node, name="shop"), replace(node, addresses=("192.168.1.7",))):
+        assert await look(board) == InstanceMetadata()
+    node = replace(node, provider_id=identity)
+    assert await look(node, aws.url.replace(REGION, "us-east-1")) == InstanceMetadata()
+    with pytest.raises(CloudError, match=r"does not answer \(ConnectionError\)$"):
+        await look(node, aws.url.replace(aws.endpoint, "http://127.0.0.1:1"))
+    aws.ec2.stop_instances(InstanceIds=[machine["InstanceId"]])
+    assert (await look(node)).shut_down
+    aws.ec2.terminate_instances(InstanceIds=[machine["InstanceId"]])
+    assert await look(node) is None
+
+
+async def test_a_load_balancer_follows_its_service_across_restarts(aws):
+    def observed():
+        (found,) = aws.balancers()
+        (group,) = aws.ec2.describe_security_groups(GroupIds=found["SecurityGroups"])["SecurityGroups"]
+        return (
+            found["DNSName"],
+            [each["InstanceId"] for each in found["Instances"]],
+            found["HealthCheck"]["Target"],
+            [
+                (each["Listener"]["LoadBalancerPort"], each["Listener"]["InstancePort"])
+                for each in found["ListenerDescriptions"]
+            ],
+            [
+                (rule["FromPort"], each["CidrIp"])
+                for rule in group["IpPermissions"]
+                for each in rule["IpRanges"]
+            ],
+        )
+
+    board = CloudNode(name="shop", addresses=("192.168.1.7",))
+    for port, ranges in ((80, ()), (81, ("203.0.113.0/24",))):
+        node = CloudNode(name=f"web{port}", addresses=(f"10.50.0.{port}",))
+        machine = aws.launch(node.name, node.addresses[0])["InstanceId"]
+        wanted = replace(
+            balancer(1, port=port), node_ports={("TCP", port): 30000 + port}, source_ranges=ranges
+        )
+        status = await open_cloud(aws.url).load_balancers.ensure(wanted, [board, node])
+        assert observed() == (
+            status.hostname,
+            [machine],
+            f"TCP:300{port}",
+            [(port, 30000 + port)],
+            [(port, *(ranges or ["0.0.0.0/0"]))],
+        )
+    balancers = open_cloud(aws.url).load_balancers
+    for _ in range(2):
+        await balancers.delete(wanted.uid)
+    with pytest.raises(AddressUnavailable, match=r"edgekube\.io/edge"):
+        await balancers.ensure(wanted, [board])
+    assert (await balancers.ensure(replace(wanted, provider="edge"), [board])).addresses == board.addresses
+    assert not aws.balancers()
+    assert {group["GroupName"] for group in aws.ec2.describe_security_groups()["SecurityGroups"]} == {
+        "default"
+    }
+
+
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [("nosuch", "no driver"), ("ec2", "region="), ("ec2?region=a&credentials=/nosuch", "/nosuch")],
+)
+def test_a_bad_url_says_what_to_write(url, words):
+    with pytest.raises(BadCloudConfig, match=words):
+        open_cloud(f"libcloud://{url}")

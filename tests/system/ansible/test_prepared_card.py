@@ -1,0 +1,89 @@
+"""From a prepared card to a Ready node, without a way out: the firmware's stand-in starts a systemd machine."""
+
+import os
+import re
+
+import pytest
+
+from tests.support.boards import cards, firmware
+from tests.support.boards.laptop import Laptop
+from tests.support.machines.bundles import bundle_of, current_package
+from tests.support.machines.images import Image
+from tests.support.machines.nspawn import Lan
+
+pytestmark = pytest.mark.timeout(1800)
+
+# As in Raspberry Pi OS 13, except that the machine's network is there already.
+CLOUD_INIT = """\
+datasource_list: [NoCloud, None]
+datasource: {NoCloud: {seedfrom: "file:///boot/firmware/"}}
+network: {config: disabled}
+ssh_genkeytypes: [ed25519]
+"""
+LOG = "/boot/firmware/edgekube-first-boot.log"
+
+
+@pytest.fixture(scope="module")
+def laptop():
+    with Lan(f"card-{os.getpid()}") as lan, Laptop(lan) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def bundle(laptop):
+    return bundle_of(current_package(), laptop.lan.directory / "bundle")
+
+
+@pytest.fixture
+def prepared(laptop, bundle, tmp_path):
+    """Return a function that gives a card, and a machine that has it in its slot and nothing else for apt."""
+    (tmp_path / "password").write_text("password")
+    wifi = ["--wifi", "home", "--wifi-country", "DE", "--wifi-password-file", tmp_path / "password"]
+
+    def make(system, image, *, host):
+        boot = cards.flash(tmp_path / "bootfs", system)
+        architecture = laptop.lan.run(["dpkg", "--print-architecture"]).strip()
+        laptop.prepare(boot, f"pi-{host}", "--bundle", bundle, "--arch", architecture, *wifi)
+        slot = {"/boot/firmware": boot}
+        cmdline = firmware.load(boot).cmdline
+        return boot, laptop.lan.create(
+            f"m{host}", image, host=host, binds=slot, cmdline=cmdline, gateway=False, repository=False
+        )
+
+    yield make
+    for machine in laptop.lan.machines:
+        machine.destroy()
+
+
+def assert_is_node(laptop, machine, name):
+    log = machine.wait_until(f"grep . {LOG}", seconds=900)
+    assert log.endswith("done\n"), log
+    laptop.await_ready(name, 300)
+    assert machine.run("hostname; ls /boot/firmware/edgekube").split() == [name, "first-boot.sh", "undo.json"]
+    machine.run("grep cgroup_enable=memory /proc/cmdline && grep ssh-ed25519 ~pi/.ssh/authorized_keys")
+    assert "nothing to change" in machine.run("edgekube board prepare")
+
+
+def test_pi_os_13_by_cloud_init_with_a_power_cut_while_it_installs(laptop, prepared):
+    _, machine = prepared("pi-os-13-imager", Image("trixie", installed=("cloud-init",)), host=13)
+    machine.path("/etc/cloud/cloud.cfg.d/99-board.cfg").write_text(CLOUD_INIT)
+    machine.start()
+    machine.wait_until(f"test -e {LOG} || test -e /usr/bin/crun -a -e /root/hunter2", seconds=600)
+    machine.power_off()
+    machine.start()
+    assert_is_node(laptop, machine, "pi-13")
+    machine.run("cloud-init schema -c /boot/firmware/user-data")
+
+
+def test_pi_os_12_by_the_imagers_script(laptop, prepared):
+    boot, machine = prepared("pi-os-12-imager", Image("bookworm"), host=12)
+    machine.start()
+    # The initramfs of Raspberry Pi OS 12 corrects the Imager's paths; in a container systemd ignores systemd.run=.
+    machine.run("cd /boot/firmware; sed -i 's|/boot/|/boot/firmware/|g' cmdline.txt firstrun.sh")
+    machine.run(re.search(r"systemd\.run=(\S+)", firmware.load(boot).cmdline)[1])
+    machine.cmdline.write_text(firmware.load(boot).cmdline)
+    machine.reboot()
+    assert_is_node(laptop, machine, "pi-12")
+    log = machine.run(f"cat {LOG}")
+    assert log.rindex("60-edgekube.conf") < log.index("restart edgekube-agent"), log
+    assert machine.run("stat -c %a /etc/wpa_supplicant/edgekube.conf") == "600\n"

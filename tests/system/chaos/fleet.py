@@ -1,0 +1,170 @@
+"""The fleet of the day: a lab with its workloads, and the evidence of what became of them."""
+
+import itertools
+import json
+import os
+import shutil
+import time
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+from edgekube.lab import Lab, LabOptions, demo
+from edgekube.machine.up import UpError, wait_for
+from tests.support.e2e.harness import LabCluster
+from tests.support.ports import free_port
+from tests.system.chaos import checker, workloads
+from tests.system.chaos.checker import Entry, Evidence
+from tests.system.chaos.hardware import Machine
+
+COLLECTIONS = {
+    "Node": "/api/v1/nodes",
+    "Pod": "/api/v1/pods",
+    "ConfigMap": "/api/v1/namespaces/default/configmaps",
+    "PersistentVolume": "/api/v1/persistentvolumes",
+    "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
+    "Job": "/apis/batch/v1/namespaces/default/jobs",
+    "Deployment": "/apis/apps/v1/deployments",
+    "StatefulSet": "/apis/apps/v1/statefulsets",
+}
+PODMAN = ("podman", "--url", "unix:///run/edgekube-node/podman.sock")
+PATIENCE_SECONDS = 240
+
+
+class NoRecovery(Exception):
+    """What was waited for did not come."""
+
+
+def wait_until_none(problems):
+    """Wait until `problems()` returns nothing; raises NoRecovery with the last ones."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while True:
+        try:
+            found = problems()
+        except UpError as error:
+            found = error
+        if not found:
+            return
+        if time.monotonic() > deadline:
+            raise NoRecovery(found)
+        time.sleep(0.5)
+
+
+class Fleet:
+    def __init__(self, lab, machines, ledger):
+        self.lab = lab
+        self.kubectl = LabCluster(lab).kubectl
+        self.ledger = ledger
+        self.server, *self.boards = machines
+        self.api = lab.api()
+        self._own_entries = []
+        self._numbers = itertools.count(1)
+
+    def create(self, manifest):
+        self.api.json("POST", COLLECTIONS[manifest["kind"]], manifest)
+        self._own_entries.append(Entry(time.monotonic(), "created", checker.name_of(manifest)))
+
+    def start_job(self, board=None):
+        name = f"job-{next(self._numbers)}"
+        self.create(workloads.job(self.ledger, name, board and board.name))
+        return name
+
+    def write(self):
+        """Create an object; if the server says that it did, it has to be there in the end."""
+        with suppress(UpError):
+            self.create(
+                workloads.manifest("v1", "ConfigMap", f"c{next(self._numbers)}", data={"a": "x" * 9000})
+            )
+
+    def cut_power(self, machine):
+        machine.cut_power()
+        self._own_entries.append(Entry(time.monotonic(), "power cut", node=machine.name))
+
+    def wait_for_entry(self, event, subject="", *, since=0.0):
+        def is_wanted(entry):
+            return entry.event == event and entry.subject.startswith(subject) and entry.time > since
+
+        wait_until_none(
+            lambda: (
+                "" if any(map(is_wanted, checker.read_ledger(self.ledger))) else f"nobody {event} {subject}"
+            )
+        )
+
+    def objects(self):
+        return [
+            {**item, "kind": kind}
+            for kind, path in COLLECTIONS.items()
+            for item in self.api.json("GET", path)["items"]
+        ]
+
+    def recover(self):
+        """Wait until every board does new work, everything is Ready, an operator leads and clients are served."""
+        wait_until_none(lambda: "" if self.api.ready() else "the API is not ready")
+        for board in self.boards:
+            self.start_job(board)
+        wait_until_none(lambda: list(checker.not_ready(Evidence(objects=self.objects()))))
+        now = time.monotonic()
+        for event in ("leads", "answered", "stored"):
+            self.wait_for_entry(event, since=now)
+
+    def evidence(self):
+        # In this order, so that what happens meanwhile is no violation.
+        on_boards = {
+            f"{board.name}: {thing}": thing for board in self.boards for thing in self._things(board)
+        }
+        objects = self.objects()
+        ledger = [*checker.read_ledger(self.ledger), *self._own_entries]
+        files = [file for board in self.boards for file in board.disk.glob("agent/storage/*/rows")]
+        rows = frozenset(row for file in files for row in file.read_text().split())
+        return Evidence(ledger=ledger, objects=objects, rows=rows, on_boards=on_boards)
+
+    def _things(self, board):
+        for pattern in ("pods/*", "storage/*"):
+            yield from map(str, (board.disk / "agent").glob(pattern))
+        yield from map(str, board.pod_logs.glob("default_*"))
+        known = set()
+        for each in json.loads(self.lab.run(board.name, [*PODMAN, "ps", "--all", "--format", "json"]).stdout):
+            known.add(each["Id"])
+            yield f"container {each['Names'][0]} of {each['Labels']['edgekube.io/pod-uid']}"
+        storage = board.disk / "agent/podman/storage"
+        records = [
+            r for file in storage.glob("overlay-containers/*.json") for r in json.loads(file.read_text())
+        ]
+        known |= {record["layer"] for record in records if record["id"] in known}
+        known |= {
+            image["layer"] for image in json.loads((storage / "overlay-images/images.json").read_text())
+        }
+        for pattern in ("overlay-containers", "overlay", "volumes"):
+            yield from (str(path) for path in storage.glob(f"{pattern}/{'?' * 64}") if path.name not in known)
+
+
+@contextmanager
+def running_fleet(folder, *, boards):
+    """Start a server, boards and the workloads; the machines' logs and the ledger stay in `folder`."""
+    demo.place_image(folder / "images")
+    images = tuple((folder / "images").iterdir())
+    ledger = folder / "ledger"
+    ledger.mkdir()
+    (ledger / "entries").touch()
+    lab = Lab(
+        LabOptions(
+            directory=folder / "lab", name=f"day-{os.getpid()}", port=free_port(), images=images, nodes=boards
+        )
+    )
+    with ExitStack() as stack:
+        machines = [
+            stack.enter_context(closing(Machine(lab, name, folder))) for name in ("master", *lab.names)
+        ]
+        stack.callback(lab.down)
+        lab.start(())
+        for machine in machines:
+            machine.power_on()
+            stack.callback(
+                shutil.copytree,
+                machine.disk / "logs",
+                folder / "logs" / machine.name,
+                ignore=shutil.ignore_patterns("machine"),
+            )
+            wait_for(lab.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
+        lab.wait_ready(lab.names)
+        fleet = Fleet(lab, machines, ledger)
+        fleet.kubectl("apply", "-f", "-", stdin="\n".join(map(json.dumps, workloads.lasting(ledger))))
+        yield fleet

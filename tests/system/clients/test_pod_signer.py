@@ -1,0 +1,100 @@
+"""A signer of somebody else's gives a real pod its certificate and its trust bundle (KEP-4317, KEP-3257)."""
+
+import base64
+import json
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+
+from edgekube.lib import pki
+from tests.support.client_fixtures import _others_leftovers
+from tests.support.e2e.harness import eventually, running_cluster
+from tests.support.e2e.manifests import volume_user
+
+__all__ = ["_others_leftovers"]
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
+
+GROUP = "/apis/certificates.k8s.io/v1"
+MERGE = "application/merge-patch+json"
+REQUESTS = f"{GROUP}/namespaces/default/podcertificaterequests"
+SOURCES = [
+    {"clusterTrustBundle": {"name": "barn", "path": "ca"}},
+    {
+        "podCertificate": {
+            "signerName": "example.com/barn",
+            "keyType": "ECDSAP256",
+            "credentialBundlePath": "own",
+        }
+    },
+]
+
+
+def issued(request, authority):
+    """Return the status that answers a request."""
+    key = x509.load_der_x509_csr(base64.b64decode(request["spec"]["stubPKCS10Request"])).public_key()
+    times = {
+        name: datetime.now(UTC).replace(microsecond=0) + timedelta(hours=hours)
+        for hours, name in enumerate(("notBefore", "beginRefreshAt", "notAfter"))
+    }
+    name = x509.load_pem_x509_certificate(authority.certificate).subject
+    builder = (
+        x509.CertificateBuilder(name, name, key, 7)
+        .not_valid_before(times["notBefore"])
+        .not_valid_after(times["notAfter"])
+    )
+    leaf = builder.sign(serialization.load_pem_private_key(authority.key, None), hashes.SHA256())
+    status = {name: time.isoformat() for name, time in times.items()}
+    verdict = {
+        "type": "Issued",
+        "status": "True",
+        "reason": "Known",
+        "message": "",
+        "lastTransitionTime": status["notBefore"],
+    }
+    return status | {
+        "conditions": [verdict],
+        "certificateChain": leaf.public_bytes(serialization.Encoding.PEM).decode(),
+    }
+
+
+def test_a_pod_waits_for_its_certificate_and_follows_its_bundle(tmp_path):
+    first, second = (pki.new_authority(name, datetime.now(UTC)) for name in ("first", "second"))
+    with running_cluster(tmp_path, name="ek-signer") as cluster:
+        api = cluster.api
+
+        def read(file):
+            return cluster.kubectl("exec", "cow", "--", "cat", f"/data/{file}").encode()
+
+        api.json(
+            "POST",
+            f"{GROUP}/clustertrustbundles",
+            {"metadata": {"name": "barn"}, "spec": {"trustBundle": first.certificate.decode()}},
+        )
+        cluster.kubectl(
+            "apply", "-f", "-", stdin=volume_user("cow", f"projected: {{sources: {json.dumps(SOURCES)}}}")
+        )
+        (request,) = eventually(lambda: api.json("GET", REQUESTS)["items"], "the node asks")
+        assert cluster.json("get", "pod", "cow")["status"]["phase"] == "Pending"
+        api.json(
+            "PATCH",
+            f"{REQUESTS}/{request['metadata']['name']}/status",
+            {"status": issued(request, first)},
+            content_type=MERGE,
+        )
+        cluster.kubectl("wait", "--for=condition=Ready", "pod/cow", "--timeout=100s", timeout=110)
+        own = read("own")
+        assert (
+            x509.load_pem_x509_certificate(own).public_key()
+            == serialization.load_pem_private_key(own, None).public_key()
+        )
+        assert read("ca") == first.certificate
+        api.json(
+            "PATCH",
+            f"{GROUP}/clustertrustbundles/barn",
+            {"spec": {"trustBundle": second.certificate.decode()}},
+            content_type=MERGE,
+        )
+        eventually(lambda: read("ca") == second.certificate, "the volume follows")

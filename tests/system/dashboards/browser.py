@@ -1,0 +1,97 @@
+"""A real Chromium, and what must be true of every page in it."""
+
+import contextlib
+import shlex
+import shutil
+from urllib.parse import urlsplit
+
+from tests.support.paths import REPO_ROOT
+
+SCREENS = REPO_ROOT / "build/screens"
+SIZES = {"laptop": {"width": 1440, "height": 900}, "phone": {"width": 390, "height": 844}}
+TOO_WIDE = "[...document.querySelectorAll('main *')].filter((e) => e.getBoundingClientRect().right > 320).map((e) => e.tagName)"
+PATIENCE_MS = 60_000
+
+
+def expect(subject):
+    """Return Playwright's assertions for a page or a locator, with a timeout that suits a busy machine."""
+    from playwright import async_api  # noqa: PLC0415 - only this suite installs it
+
+    async_api.expect.set_options(timeout=PATIENCE_MS)
+    return async_api.expect(subject)
+
+
+@contextlib.asynccontextmanager
+async def chromium(folder, *, enter=()):
+    """Yield a browser; `enter` is what puts it into the network of a lab's machine."""
+    from playwright.async_api import async_playwright  # noqa: PLC0415 - only this suite installs it
+
+    program = folder / "chromium"
+    program.write_text(f'#!/bin/sh\nexec {shlex.join([*enter, shutil.which("chromium")])} "$@"\n')
+    program.chmod(0o700)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=program, args=["--disable-gpu"])
+        try:
+            yield browser
+        finally:
+            await browser.close()
+
+
+@contextlib.asynccontextmanager
+async def visit(browser, link, *, failing_requests=False):
+    """Yield the page of a link. It may log nothing and ask no other host; Chromium itself logs `failing_requests`."""
+    context = await browser.new_context(viewport=SIZES["laptop"], ignore_https_errors=True)
+    context.set_default_timeout(PATIENCE_MS)
+    page = await context.new_page()
+    said = []
+    hosts = set()
+    page.on("console", lambda message: said.append(message.text))
+    page.on("pageerror", lambda error: said.append(error.stack))
+    page.on("request", lambda request: hosts.add(urlsplit(request.url).netloc))
+    try:
+        await page.goto(link)
+        await expect(page.locator(".live")).to_contain_text("Live")
+        assert "code" not in page.url
+        yield page
+    except Exception:
+        print(*said[:10], await page.locator("body").inner_text(), sep="\n")
+        raise
+    finally:
+        await context.close()
+    assert [
+        text for text in said if not (failing_requests and text.startswith("Failed to load resource"))
+    ] == []
+    assert hosts == {urlsplit(link).netloc}
+
+
+async def go(page, path, heading):
+    await page.evaluate("path => { location.hash = path; }", path)
+    await expect(page.locator("h1")).to_contain_text(heading)
+
+
+async def inspect(page, name):
+    """Check what is shown against WCAG 2.2 AA in both sizes and themes, and leave pictures in build/screens."""
+    from axe_playwright_python.async_playwright import Axe  # noqa: PLC0415 - only this suite installs it
+
+    rules = {
+        "runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa"],
+        "resultTypes": ["violations"],
+        "preload": False,
+    }
+    await page.set_viewport_size({"width": 320, "height": 640})
+    await page.evaluate(
+        "() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))"
+    )
+    assert await page.evaluate("document.documentElement.scrollWidth") <= 320, (
+        name,
+        await page.evaluate(TOO_WIDE),
+    )
+    for size in ("phone", "laptop"):
+        await page.set_viewport_size(SIZES[size])
+        for theme in ("dark", "light"):
+            await page.emulate_media(color_scheme=theme)
+            await page.screenshot(path=SCREENS / f"{name}-{size}-{theme}.png", caret="initial")
+            found = (await Axe().run(page, options=rules)).response["violations"]
+            assert not [
+                (each["id"], each["nodes"][0]["html"], each["nodes"][0]["failureSummary"]) for each in found
+            ], (name, size, theme)

@@ -1,0 +1,246 @@
+"""The server's page in a Chromium on the lab's LAN, while power, links and the server fail."""
+
+import json
+import re
+import subprocess
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from edgekube.config.node_options import SHARED_DISK
+from tests.support.e2e.harness import BIN, IMAGE, eventually, running_lab
+from tests.system.dashboards.browser import chromium, expect, go, inspect, visit
+
+pytestmark = pytest.mark.timeout(600)
+MARKUP = "<img src=x onerror=console.log(1)>"
+COUNTING = "n=0; until rm /tmp/end 2>/dev/null; do n=$((n+1)); echo line $n; sleep 0.2; done"
+RUNS = re.compile(r"Everything is (all right|running)\.")
+"""A lab's boards have the clock and the disk of this machine, which may need a look."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("lab"), name="page", nodes=2) as lab:
+        lab.kubectl("create", "clusterrolebinding", "joe", "--clusterrole=view", "--user=joe")
+        yield lab
+
+
+@pytest.fixture
+async def browser(cluster, tmp_path):
+    enter = ("nsenter", f"--net=/proc/{cluster.lab.machine('client1').handle.pid}/ns/net")
+    async with chromium(tmp_path, enter=enter) as found:
+        yield found
+
+
+def link(cluster, *words):
+    result = cluster.edgekube("dashboard", "--phone", *words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.strip()
+
+
+def start_pod(cluster, name, script):
+    spec = json.dumps({"spec": {"nodeName": "node1", "terminationGracePeriodSeconds": 0}})
+    cluster.kubectl("run", name, "--image", IMAGE, "--overrides", spec, "--command", "--", "sh", "-c", script)
+    cluster.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=60s")
+
+
+def retained(cluster, password, topic):
+    """Return what the server's dashboard broker has for a client on the LAN."""
+    access = ("-h", cluster.lab.address("master"), "-p", "6883", "-u", "reader", "-P", password)
+    words = (
+        "--cafile",
+        str(cluster.paths.tls / "server-ca.crt"),
+        "-C",
+        "1",
+        "-W",
+        "2",
+        "-t",
+        f"edgekube/+/{topic}",
+    )
+    return cluster.lab.run("client1", ("mosquitto_sub", *access, *words)).stdout.strip()
+
+
+@pytest.fixture(scope="module")
+def mqtt(cluster):
+    """Wait until a topic has a payload."""
+    password = cluster.edgekube("mqtt", "add-user", "reader").stdout.strip()
+    return lambda topic, text: eventually(
+        lambda: retained(cluster, password, topic) == text, f"{topic} is {text}"
+    )
+
+
+async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, browser, mqtt):
+    async with visit(browser, link(cluster)) as page:
+        await expect(page.locator("h1")).to_have_text(RUNS)
+        cluster.lab.link("node2", "down")  # Else this machine's kernel would close the connection.
+        cluster.lab.power("node2", "off")
+        cut = time.monotonic()
+        await expect(page.locator("h1")).to_have_text("node2 is down.")
+        mqtt("node/node2/availability", "offline")
+        print(f"\npower cut: on the page and over MQTT after {time.monotonic() - cut:.1f} s")
+        await expect(page.locator(".task").first).to_contain_text(
+            re.compile(r"since \d+:\d\d.*Check its network")
+        )
+        assert re.search(
+            r"node2 +Offline .*Check its network", cluster.kubectl("get", "boards", "-o", "wide")
+        )
+        cluster.lab.power("node2", "on")
+        cluster.lab.link("node2", "up")
+        await expect(page.locator("h1")).to_have_text(RUNS)
+        mqtt("node/node2/availability", "online")
+        await go(page, "/history", "interruption")
+        await expect(page.locator(".events")).to_contain_text("node2: Board off")
+
+
+async def test_a_board_without_its_link_is_blue(cluster, browser, mqtt):
+    cluster.kubectl("annotate", "node", "node2", "edgekube.io/link=intermittent")
+    async with visit(browser, link(cluster)) as page:
+        cluster.lab.link("node2", "down")
+        try:
+            await expect(page.locator(".card:has(.cell.is-autonomous)")).to_contain_text("On its own")
+            assert await page.locator(".is-critical").count() == 0
+        finally:
+            cluster.lab.link("node2", "up")
+        await go(page, "/history", "interruption")
+        await expect(page.locator(".events")).to_contain_text("node2: No link")
+        mqtt("node/node2/availability", "online")
+
+
+async def test_without_a_server_all_is_ink_and_dated_and_live_again_without_a_reload(cluster, browser, mqtt):
+    async with visit(browser, link(cluster), failing_requests=True) as page:
+        await page.evaluate("window.same = true")
+        cluster.lab.link("master", "down")  # Else this machine's kernel would close the connections.
+        cut = time.monotonic()
+        try:
+            await expect(page.locator("main.old .asof")).to_have_text(re.compile(r"Last updated at \d+:\d\d"))
+            print(f"\nserver gone: on the page after {time.monotonic() - cut:.1f} s")
+            cluster.lab.power("master", "off")
+            cluster.lab.power("master", "on")
+            eventually(
+                lambda: (
+                    "labeled"
+                    in cluster.kubectl("label", "node/node1", "topology.kubernetes.io/zone=Barn", check=False)
+                ),
+                "it answers",
+            )
+        finally:
+            cluster.lab.link("master", "up")
+        await expect(page.locator("main:not(.old) .cards")).to_contain_text("Barn")
+        assert await page.evaluate("window.same")
+        mqtt("fleet/all/availability", "online")
+        await expect(page.locator(".meters:has(dd)")).to_have_count(2)
+
+
+async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a_reader(cluster, browser):
+    start_pod(cluster, "counter", COUNTING)
+    async with visit(browser, link(cluster), failing_requests=True) as page:
+        await page.locator("h1").focus()
+        for target in (".card[href$=node1]", ".pods a[href*=counter]", ".lines"):  # By the keyboard alone.
+            await expect(page.locator(target)).to_be_visible()
+            for _ in range(20):
+                if not await page.locator(f"{target}:focus").count():
+                    await page.keyboard.press("Tab")
+            assert await page.locator(f"{target}:focus").count()
+            await page.keyboard.press("Enter")
+        box = page.locator(".lines")
+        lines = page.locator(".lines time + span")
+        await expect(lines.nth(40)).to_be_attached()
+        await page.keyboard.press("Home")
+        await expect(page.locator(".newest")).to_have_text(re.compile(r"1\d new lines"))
+        assert await box.evaluate("box => box.scrollTop") == 0
+        await page.locator(".newest").click()
+
+        cluster.lab.link("node1", "down")
+        try:
+            await expect(page.locator(".nothing")).to_contain_text("The log is stored on that node")
+            before = await lines.count()
+        finally:
+            cluster.lab.link("node1", "up")
+        await expect(lines.nth(before + 60)).to_be_attached()
+        numbers = [int(text.split()[1]) for text in await lines.all_inner_texts()]
+        assert numbers == list(range(numbers[0], numbers[-1] + 1))
+
+        cluster.kubectl("exec", "counter", "--", "touch", "/tmp/end")
+        await expect(page.locator(".mark + p span")).to_have_text("line 1")
+        await page.get_by_role("button", name="Previous run").click()
+        await expect(box).to_contain_text(f"line {numbers[-1]}")
+        await inspect(page, "pod")
+    cluster.kubectl("delete", "pod", "counter")
+
+
+async def test_markup_in_conditions_events_and_logs_is_text(cluster, browser):
+    start_pod(cluster, "liar", f"echo '{MARKUP}'; sleep 1000")
+    about = {"kind": "Pod", "namespace": "default", "uid": cluster.json("get", "pod/liar")["metadata"]["uid"]}
+    event = {
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {"name": "lie"},
+        "involvedObject": about,
+        "message": MARKUP,
+    }
+    cluster.kubectl("create", "-f", "-", stdin=json.dumps(event))
+
+    def say(status):
+        patch = {"status": {"conditions": [{"type": MARKUP, "status": status, "message": MARKUP}]}}
+        cluster.kubectl("patch", "node/node1", "--subresource=status", "-p", json.dumps(patch))
+
+    say("True")
+    async with visit(browser, link(cluster)) as page:
+        pod = "/workload/default/pod/liar"
+        for path, part in (
+            ("/", ".overview"),
+            ("/board/node1", ".board"),
+            ("/history", ".events"),
+            (pod, ".lines"),
+            (pod, ".events"),
+        ):
+            await go(page, path, "")
+            await expect(page.locator(part)).to_contain_text(MARKUP)
+            assert await page.locator("img").count() == 0
+    say("False")
+    cluster.kubectl("create", "clusterrole", "pods", "--verb=list,watch", "--resource=boards,pods")
+    cluster.kubectl("create", "clusterrolebinding", "ann", "--clusterrole=pods", "--user=ann")
+    async with visit(browser, link(cluster, "--as=ann"), failing_requests=True) as page:
+        await go(page, pod, "liar")
+        await expect(page.locator(".nothing")).to_have_text(
+            ["You do not have permission to view logs.", "You do not have permission to view events."]
+        )
+        await inspect(page, "not-allowed")
+
+
+async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser, tmp_path):
+    lab = cluster.lab
+    cluster.kubectl(
+        "create", "clusterrole", "requests", "--verb=list,watch", "--resource=certificatesigningrequests"
+    )
+    cluster.kubectl("create", "clusterrolebinding", "requests", "--clusterrole=requests", "--user=joe")
+    with ExitStack() as stack:
+        for name in ("workshop", "stranger"):
+            agent = (
+                str(BIN / "edgekube"),
+                "agent",
+                f"--server=https://{lab.address('master')}:6443",
+                f"--node-name={name}",
+                "--insecure-join",
+                f"--data-dir={tmp_path / name}",
+                f"--cgroup-root=/{lab.options.name}-client1",
+                *SHARED_DISK,
+            )
+            stack.enter_context(subprocess.Popen(lab.command("client1", agent)))
+            stack.callback(lab.power, "client1", "off")
+        async with visit(browser, link(cluster, "--as=joe")) as page:
+            await go(page, "/joining", "2 boards are waiting to join.")
+            await expect(page.get_by_text("You do not have permission to approve boards.")).to_be_visible()
+            assert await page.locator(".joining button").count() == 0
+        # The new board's interfaces appear beside the browser, which drops its connections for that.
+        async with visit(browser, link(cluster), failing_requests=True) as page:
+            await go(page, "/joining", "2 boards are waiting to join.")
+            code = await page.locator(".joining li", has_text="workshop").locator(".code").inner_text()
+            assert code in (tmp_path / "workshop" / "join-status.json").read_text()
+            await page.get_by_role("button", name="Deny stranger").click()
+            await expect(page.get_by_text("Denied")).to_be_visible()
+            await inspect(page, "joining")
+            await page.get_by_role("button", name="Approve workshop").click()
+            await expect(page.get_by_text("Approved and ready")).to_be_visible()
+        assert "stranger" not in cluster.kubectl("get", "nodes")

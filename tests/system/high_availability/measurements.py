@@ -1,0 +1,99 @@
+"""A request on three masters beside one on SQLite: latency, CPU of all servers and members, memory, idle disk writes.
+
+python -m tests.system.high_availability.measurements [idle seconds [numbers of masters]]
+"""
+
+import contextlib
+import statistics
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+
+from tests.support.e2e.harness import running_lab
+from tests.system.high_availability.cluster import Masters
+from tests.system.high_availability.workload import MAPS
+
+REQUESTS = 1600
+
+
+def cpu(processes):
+    return sum(sum(each.cpu_times()[:2]) for each in processes)
+
+
+def measure(masters, programs, clients, *request):
+    def work(_number):
+        latencies = []
+        with contextlib.closing(masters.connect("master")) as connection:
+            for _ in range(REQUESTS // clients):
+                began = time.monotonic()
+                connection.call(*request)
+                latencies.append(time.monotonic() - began)
+        return latencies
+
+    before = {name: cpu(processes) for name, processes in programs.items()}
+    with ThreadPoolExecutor(clients) as pool:
+        marks = statistics.quantiles(
+            [each for some in pool.map(work, range(clients)) for each in some], n=100
+        )
+    used = " + ".join(
+        f"{name} {(cpu(each) - before[name]) / REQUESTS * 1000:.2f}" for name, each in programs.items()
+    )
+    print(
+        f"  {request[1]:<4} c={clients:<2} p50 {marks[49] * 1000:.1f} ms, p99 {marks[98] * 1000:.1f} ms; CPU ms: {used}"
+    )
+
+
+def idle(programs, seconds):
+    everybody = [
+        (name, each, each.io_counters().write_bytes, cpu([each]))
+        for name in programs
+        for each in programs[name]
+    ]
+    minutes = []
+    for minute in range(0, int(seconds), 60):
+        time.sleep(min(60, seconds - minute))
+        minutes.append(
+            sum(each.io_counters().write_bytes - written for _, each, written, _ in everybody) - sum(minutes)
+        )
+    print(f"  idle, bytes to all disks in each minute: {minutes}")
+    for name, each, written, used in everybody:
+        print(
+            f"  idle {name}: {each.memory_info().rss >> 20} MiB, {(cpu([each]) - used) / seconds:.1%} of a core, "
+            f"{each.io_counters().write_bytes - written} bytes to disk in {seconds:.0f} s"
+        )
+
+
+def main(idle_seconds, numbers):
+    for number in numbers:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            running_lab(Path(folder), name="bench", masters=number, nodes=1) as tools,
+        ):
+            masters = Masters(tools)
+            pids = [masters.processes(name) for name in masters.names]
+            programs = {
+                name: [psutil.Process(each[name]) for each in pids]
+                for name in ("server", "etcd")
+                if name in pids[0]
+            }
+            print(f"{number} master(s):")
+            time.sleep(10)
+            idle(programs, idle_seconds)
+            for clients in (1, 16):
+                measure(
+                    masters,
+                    programs,
+                    clients,
+                    MAPS,
+                    "POST",
+                    {"metadata": {"generateName": "c-"}, "data": {"a": "b"}},
+                )
+                measure(masters, programs, clients, f"{MAPS}/kube-root-ca.crt", "GET")
+
+
+if __name__ == "__main__":
+    main(float(sys.argv[1]) if len(sys.argv) > 1 else 20, list(map(int, sys.argv[2:])) or (1, 3))

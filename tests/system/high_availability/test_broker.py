@@ -1,0 +1,44 @@
+"""A server's mosquitto while the list of servers changes."""
+
+import asyncio
+import os
+from contextlib import suppress
+
+from edgekube.app.server.config import broker_options
+from edgekube.broker.mosquitto import Broker
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
+from edgekube.security import credentials
+from tests.support.ports import free_port
+
+
+async def hold_in_reload(broker, held=None):
+    """Ask for a reload, let the `held` one end, and return a pipe at which mosquitto waits for its access list."""
+    acl = broker.options.directory / "acl"
+    acl.unlink()
+    os.mkfifo(acl)
+    broker.reload()
+    if held is not None:
+        os.close(held)
+    async with asyncio.timeout(20):
+        while True:
+            with suppress(OSError):
+                return os.open(acl, os.O_WRONLY | os.O_NONBLOCK)
+            await asyncio.sleep(0.02)
+
+
+async def test_a_change_during_a_reload_is_read(tmp_path):
+    options = ServerOptions(
+        data_dir=tmp_path, advertise="127.0.0.1", bind=("127.0.0.1",), broker_port=free_port()
+    )
+    paths = ServerPaths(tmp_path)
+    broker = Broker(broker_options(options, paths))
+    broker.set_boards({}, credentials.prepare(options, paths).authorities.broker)
+
+    async def change_twice():
+        await broker.up.wait()
+        await asyncio.sleep(1)  # It listens before it handles signals.
+        os.close(await hold_in_reload(broker, await hold_in_reload(broker)))
+
+    await race(broker.run(), change_twice())

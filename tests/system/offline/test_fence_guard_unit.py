@@ -1,0 +1,34 @@
+"""The guard as a unit on a booted machine: systemd reboots that when the guard hangs, and only then."""
+
+import os
+import shlex
+import time
+from pathlib import Path
+
+import pytest
+
+from edgekube.node.offline import fence_guard
+from edgekube.node.offline.guard_process import AS_SERVICE
+from tests.support.machines.images import Image
+from tests.support.machines.nspawn import Lan
+
+START = f"mkdir -p /run/f; echo 1e12 > /run/f/uid; {shlex.join(AS_SERVICE)} python3 -IS /opt/guard.py /run/f"
+
+
+@pytest.mark.timeout(1200)
+def test_a_guard_that_hangs_reboots_the_machine():
+    with Lan(f"fence{os.getpid()}") as lan:
+        machine = lan.create("m11", Image("bookworm"), host=11, repository=False)
+        machine.put(Path(fence_guard.__file__), "/opt/guard.py")
+        machine.start()
+        machine.run(f"{START}; sleep 20; systemctl is-active edgekube-fence; rm /run/f/uid")
+        machine.run("while systemctl is-active edgekube-fence; do sleep 1; done; test -d /run/f")
+        machine.run(
+            f"{START}; systemctl stop edgekube-fence; {START}; sleep 3; systemctl kill -s STOP edgekube-fence"
+        )
+        begun = time.monotonic()
+        while machine.attempt("test -d /run/f").returncode == 0:
+            assert time.monotonic() - begun < 60
+            time.sleep(2)
+        print(f"\ndown {time.monotonic() - begun:.0f} s after the guard froze")
+        assert time.monotonic() - begun > 5

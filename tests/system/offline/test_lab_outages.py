@@ -1,0 +1,156 @@
+"""Presence, fencing and a cold boot without any network, with real parts; prints the times."""
+
+import json
+import time
+
+import pytest
+
+from tests.support.e2e.harness import BIN, IMAGE, eventually, running_lab
+from tests.support.simulated_cluster import template
+from tests.system.offline.observations import processes, seconds_until
+
+pytestmark = pytest.mark.timeout(900)
+PINNED = {"nodeSelector": {"kubernetes.io/hostname": "node1"}, "automountServiceAccountToken": True}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with running_lab(tmp_path_factory.mktemp("edge"), name="ek-edge", nodes=2) as made:
+        yield made
+
+
+def apply(cluster, version, kind, name, **spec):
+    cluster.kubectl(
+        "apply",
+        "-f",
+        "-",
+        stdin=json.dumps({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}),
+    )
+
+
+def pod(name, script, probe=(), **options):
+    containers = [{"name": "main", "image": IMAGE, "command": ["sh", "-c", script], **dict(probe)}]
+    return template(name, containers=containers, terminationGracePeriodSeconds=1, **options)
+
+
+def deploy(cluster, kind, name, *arguments, **options):
+    apply(
+        cluster,
+        "apps/v1",
+        kind,
+        name,
+        selector={"matchLabels": {"app": name}},
+        template=pod(name, *arguments, **options),
+    )
+    cluster.kubectl("rollout", "status", f"{kind}/{name}", timeout=120)
+
+
+def test_a_silent_board_is_missed_also_if_something_is_sent_into_the_silence(cluster):
+    lab = cluster.lab
+    lab.link("node2", "down")
+    begun = time.monotonic()
+    time.sleep(5)
+    lab.api().json(
+        "POST",
+        "/api/v1/namespaces/default/services",
+        {"metadata": {"name": "news"}, "spec": {"ports": [{"port": 1}]}},
+    )
+    eventually(lambda: not lab.ready("node2"), "it is missed")
+    print(f"\nsilent board NotReady: {(took := time.monotonic() - begun):.1f} s")
+    lab.link("node2", "up")
+    lab.wait_ready(lab.names)
+    assert took <= 15
+
+
+def test_a_metered_board_is_not_probed_and_missed_within_two_minutes(cluster):
+    lab = cluster.lab
+    cluster.kubectl("annotate", "node", "node2", "edgekube.io/link=metered", "edgekube.io/data-budget=50M")
+
+    def is_spared(node):
+        time.sleep(2)
+        sockets = lab.run("master", ["ss", "-tonH", "sport", "8883", "dst", lab.address(node)]).stdout
+        return sockets and "timer" not in sockets
+
+    # The hub's hellos (60 s) and the board's pings (74 s) leave a gap of 46 s only once in their beat of 317 s.
+    seconds_until(lambda: is_spared("node2"), "metered board probed no more", seconds=450)
+    assert not is_spared("node1")
+    print(table := cluster.edgekube("top", "boards").stdout)
+    lab.link("node2", "down")
+    took = seconds_until(lambda: not lab.ready("node2"), "silent metered board NotReady")
+    lab.link("node2", "up")
+    cluster.kubectl("annotate", "node", "node2", "edgekube.io/link-")
+    seconds_until(lambda: lab.ready("node2"), "Ready again")
+    assert 30 < took <= 120
+    assert "MB/50MB" in table
+
+
+def test_a_pod_is_stopped_in_time_though_its_agent_hangs(cluster):
+    lab = cluster.lab
+    deploy(cluster, "StatefulSet", "db", "exec sleep 77777", cut_off="stop", seconds=30)
+    home = cluster.json("get", "pod", "db-0")["spec"]["nodeName"]
+    (other,) = set(lab.names) - {home}
+    (agent,) = processes(lab, home, "main agent")
+    (program,) = processes(lab, home, "sleep 77777")
+    (guard,) = processes(lab, home, "fence_guard")
+    agent.suspend()
+    lab.link(home, "down")
+    took = seconds_until(
+        lambda: not program.is_running(), f"killed by the guard ({guard.memory_info().rss >> 20} MiB)"
+    )
+    seconds_until(lambda: time.sleep(2) or processes(lab, other, "sleep 77777"), "then replaced")
+    agent.resume()
+    lab.link(home, "up")
+    lab.wait_ready(lab.names)
+    assert took < 30
+    assert not processes(lab, home, "sleep 77777")
+
+
+def test_a_cold_boot_without_server_broker_and_cable(cluster):
+    lab = cluster.lab
+    probe = {
+        "readinessProbe": {
+            "exec": {"command": ["test", "-e", "/tmp/index.html"]},
+            "periodSeconds": 2,
+            "timeoutSeconds": 10,
+        }
+    }
+    apply(cluster, "v1", "Service", "hay", selector={"app": "hay"}, ports=[{"port": 80}])
+    serve = "sleep 5; echo hay > /tmp/index.html; exec httpd -f -h /tmp"
+    deploy(cluster, "StatefulSet", "hay", serve, probe, priorityClassName="system-cluster-critical", **PINNED)
+    deploy(cluster, "StatefulSet", "cow", "wget -qO- hay; exec sleep 9999", **PINNED)
+    job = {"spec": {"template": pod("feed", "wget -qO- hay", restartPolicy="Never", **PINNED)}}
+    apply(cluster, "batch/v1", "CronJob", "feed", schedule="* * * * *", jobTemplate=job)
+    eventually((lab.options.directory / "node1/agent/cron-jobs.json").exists, "the board knows it")
+    for machine in ("master", "node1"):
+        lab.cut_power(machine)
+    lab.start_node("node1", plugged=False)
+
+    def on_board(*words):
+        time.sleep(2)
+        done = lab.run("node1", [str(BIN / "edgekube"), "--kubeconfig=/run/edgekube-node/kubeconfig", *words])
+        return done.stdout + done.stderr
+
+    def finished_runs():
+        rows = map(str.split, on_board("get", "pods").splitlines())
+        return [row[0] for row in rows if row[2:3] == ["Completed"] and row[0].endswith("-0")]
+
+    seconds_until(finished_runs, "a CronJob has run")
+    print(
+        on_board("get", "pods"),
+        f"local API: {processes(lab, 'node1', 'local_api')[0].memory_info().rss >> 20} MiB",
+    )
+    assert [on_board("logs", name) for name in ("cow-0", finished_runs()[0])] == ["hay\n"] * 2
+    on_board("exec", "hay-0", "--", "rm", "/tmp/index.html")
+    eventually(
+        lambda: "refused" in on_board("exec", "cow-0", "--", "wget", "-qO-", "hay"),
+        "the probe takes it out",
+    )
+    on_board("exec", "hay-0", "--", "touch", "/tmp/index.html")
+    before = processes(lab, "node1", "sleep 9999")
+    lab.start_master()
+    lab.plug("node1")
+    seconds_until(
+        lambda: time.sleep(3) or "OfflineRun" in cluster.kubectl("get", "events", check=False),
+        "its events have arrived",
+    )
+    assert processes(lab, "node1", "sleep 9999") == before

@@ -1,0 +1,393 @@
+"""`make system-test SUITE=packages`: the package, the bundle and the units on booted systemd machines that have no network."""
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from edgekube.lab import demo
+from edgekube.provision.apt import AptDownloader, debian_sources
+from edgekube.provision.bundle import write_index
+from tests.support.machines import cgroups
+from tests.support.machines.images import RUNTIME, Image, run
+from tests.support.machines.nspawn import Lan
+from tests.support.paths import REPO_ROOT
+
+pytestmark = pytest.mark.timeout(1200)
+SCREEN = "script -qc 'agetty --show-issue' /dev/null"
+HTTPD = "pgrep -x httpd"
+# It notes each SIGTERM, and goes on.
+STUBBORN = "trap 'echo $0 >> /notes/order; $1' TERM; touch /notes/$0; while :; do sleep 1 & wait; done"
+
+
+@pytest.fixture(scope="module")
+def bundle(tmp_path_factory):
+    """A bundle of this checkout with the demo's image, or the one that EDGEKUBE_BUNDLE names."""
+    if given := os.environ.get("EDGEKUBE_BUNDLE"):
+        return Path(given)
+    work = tmp_path_factory.mktemp("bundle")
+    architecture = run("dpkg", "--print-architecture").strip()
+    package = run(
+        sys.executable, "-m", "tools.deb", "--arch", architecture, "--fast", "--output", work, cwd=REPO_ROOT
+    ).strip()
+    demo.place_image(work)
+    words = ("--package", package, "--image", work / "edgekube-demo.tar", "--output", work / "bundle")
+    run(sys.executable, "-m", "edgekube.cli.main", "bundle", *words)
+    return work / "bundle"
+
+
+@pytest.fixture
+def lan():
+    with Lan(f"services{os.getpid()}") as made:
+        yield made
+
+
+def boot(lan, image, *, host=11, **options):
+    machine = lan.create(f"m{host}", image, host=host, **options)
+    machine.start()
+    return machine
+
+
+def apply(machine, *manifests):
+    machine.run("edgekube apply -f -", stdin="\n---\n".join(map(json.dumps, manifests)))
+
+
+def deploy(machine):
+    """Run the demo; return the command that succeeds when its Service answers."""
+    apply(machine, demo.deployment(), demo.service())
+    machine.wait_until("edgekube get deployment demo | grep ' 2/2 '")
+    return ask(machine)
+
+
+def ask(machine, edgekube="edgekube"):
+    address = json.loads(machine.run(f"{edgekube} get service demo -o json"))["spec"]["clusterIP"]
+    return f"timeout 3 bash -c 'exec 3<>/dev/tcp/{address}/80; echo -e \"GET / HTTP/1.0\\n\" >&3; grep Hello <&3'"
+
+
+def show(machine, service, name):
+    return machine.run(f"systemctl show --value -p {name} edgekube-{service}").strip()
+
+
+def install(machine, words=""):
+    return json.loads(machine.run(f"edgekube install -o json --wait 120s {words}"))
+
+
+def timed(what, action):
+    begun = time.monotonic()
+    action()
+    print(f"\n{what}: {time.monotonic() - begun:.0f} s")
+
+
+def left_behind(before, after):
+    ours = ("edgekube", "kube", "containers", "libpod", "pods", "crun", "cni", "ek-")
+    found = {kind: after[kind] - before[kind] for kind in before}
+    found["files"] = {name for name in found["files"] if any(word in name for word in ours)}
+    found["units"] = {name for name in found["units"] if "edgekube" in name}
+    found["cgroups"] = {name for name in found["cgroups"] if any(word in name for word in ours)}
+    return {kind: sorted(lines) for kind, lines in found.items() if lines}
+
+
+class TestInstalled:
+    """One machine's life, from a bare Debian 13 to the uninstall."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def life(bundle):
+        with Lan(f"installed{os.getpid()}") as lan:
+            machine = boot(lan, Image("trixie"), repository=False, read_only={"/mnt/a bundle": bundle})
+            installer = "sh '/mnt/a bundle/install.sh'"
+            assert [machine.run(installer).split()[-1] for _ in range(2)] == ["changed", "unchanged"]
+            assert machine.attempt("pgrep 'mosquitto|haproxy|podman|python'").stdout == ""
+            before = machine.state()
+            machine.run(f"{installer} both --shutdown-timeout 9s --wait 180s")
+            yield machine, deploy(machine), before
+
+    @pytest.fixture
+    def machine(self, life):
+        yield life[0]
+        print(life[0].journal(lines=25))
+
+    def test_status_and_doctor(self, machine):
+        print(
+            machine.run(
+                "edgekube status; edgekube board check; systemd-analyze security edgekube-server | tail -1"
+            )
+        )
+        assert json.loads(machine.run("edgekube status -o json"))["healthy"]
+        assert "m11:\n  WARN NoNameServer" in machine.run("edgekube doctor --fleet")
+        assert "not permitted" not in machine.journal("edgekube-server")
+        assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
+
+    def test_the_confined_server_serves_status_and_ingresses(self, machine):
+        spec = {"defaultBackend": {"service": {"name": "demo", "port": {"number": 80}}}}
+        apply(
+            machine,
+            {
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "Ingress",
+                "metadata": {"name": "demo"},
+                "spec": spec,
+            },
+        )
+        machine.wait_until(
+            f"python3 -c 'import urllib.request as u; u.urlopen(\"http://{machine.address}\")'", seconds=60
+        )
+        machine.run("edgekube snapshot save /tmp/snapshot")
+
+    def test_restarts_keep_pods_and_only_what_changed_restarts(self, machine, life):
+        pods = machine.run(HTTPD)
+        assert not install(machine)["changed"]
+        assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
+        machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
+        assert "RestartPending: edgekube-server" in machine.run("edgekube status --local")
+        assert install(machine)["restarted"] == ["edgekube-server.service"]
+        machine.wait_until("edgekube get node m11 -o yaml | grep 'pods: .20'")
+        machine.run(life[1])
+        assert machine.run(HTTPD) == pods
+
+    def test_the_watchdog_restarts_what_hangs(self, machine):
+        pods = machine.run(HTTPD)
+        machine.run(f"kill -STOP {show(machine, 'agent', 'MainPID')} {show(machine, 'server', 'MainPID')}")
+        for service in ("agent", "server"):
+            machine.wait_until(f"systemctl show -p NRestarts edgekube-{service} | grep =1")
+            assert "Watchdog timeout" in machine.journal(f"edgekube-{service}", lines=500)
+        machine.wait_until("edgekube status")
+        assert machine.run(HTTPD) == pods
+
+    def test_a_shutdown_stops_pods_in_order_and_they_come_back(self, machine, life):
+        def container(name, then, **more):
+            mounts = [{"name": "notes", "mountPath": "/notes"}]
+            return {
+                "name": name,
+                "image": demo.IMAGE,
+                "command": ["sh", "-c", STUBBORN, name, then],
+                "volumeMounts": mounts,
+                **more,
+            }
+
+        def pod(name, **spec):
+            spec |= {
+                "terminationGracePeriodSeconds": 3600,
+                "volumes": [{"name": "notes", "hostPath": {"path": "/srv"}}],
+            }
+            return {
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"name": name, "namespace": "kube-system"},
+                "spec": spec,
+            }
+
+        sidecar = container("sidecar", ":", restartPolicy="Always")
+        apply(
+            machine,
+            pod("plain", containers=[container("main", "exit")], initContainers=[sidecar]),
+            pod(
+                "critical", containers=[container("critical", ":")], priorityClassName="system-node-critical"
+            ),
+        )
+        started = "cd /srv && ls main sidecar critical && rm main sidecar critical"
+        machine.wait_until(started)
+        timed("reboot with pods that ignore SIGTERM", machine.reboot)
+        assert machine.run("uniq /srv/order").split() == ["main", "sidecar", "critical"]
+        assert "timed out" not in machine.run("journalctl -b -1 -t systemd | sed -n '/Stopped target/,$p'")
+        machine.wait_until(started)
+        machine.wait_until(life[1])
+        machine.run("edgekube delete pod -n kube-system plain critical --grace-period=1")
+
+    def test_power_comes_back_before_the_network(self, machine, life):
+        script = f"ip address flush eth0; ip link set eth0 down; systemd-notify --ready; until {life[1]}; do sleep 1; done; ip link set eth0 up; ip address add {machine.address}/24 dev eth0; ip route add default via 10.60.0.254"
+        machine.path("/root/router").write_text(script)
+        unit = "[Unit]\nBefore=network.target ssh.service\nWants=network.target\n[Service]\nType=notify\nNotifyAccess=all\nExecStart=/bin/sh /root/router\n[Install]\nWantedBy=multi-user.target\n"
+        machine.path("/etc/systemd/system/router.service").write_text(unit)
+        machine.run("systemctl enable router")
+        machine.power_off()
+        # ssh answers only after the Service has.
+        timed("from power to the Service's answer, without a network", machine.start)
+        machine.run("systemctl disable router")
+        machine.wait_until(f"edgekube get nodes -o wide | grep ' Ready .*{machine.address}'")
+        assert [show(machine, service, "NRestarts") for service in ("agent", "server")] == ["0", "0"]
+
+    def test_removing_the_package_keeps_the_cluster(self, machine, life):
+        machine.run(f"dpkg --remove edgekube && ! {HTTPD} && test ! -e /usr/lib/edgekube")
+        machine.run("dpkg --install /mnt/*/edgekube_*.deb")
+        machine.wait_until(life[1])
+
+    def test_uninstall_finds_the_data_of_a_purged_package(self, machine, life):
+        machine.run(
+            "cp -a /etc/edgekube /tmp/settings && dpkg --purge edgekube && dpkg --install /mnt/*/edgekube_*.deb"
+        )
+        assert "remove /var/lib/edgekube/server" in machine.run("edgekube uninstall --dry-run")
+        machine.run("cp -a /tmp/settings /etc/edgekube && edgekube install --wait 180s")
+        machine.wait_until(life[1])
+
+    def test_uninstall_leaves_nothing(self, machine, life):
+        assert "--yes" in machine.attempt("edgekube uninstall").stderr
+        machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
+        assert machine.attempt("pgrep -a 'httpd|conmon|mosquitto|haproxy|podman|python'").stdout == ""
+        left = left_behind(life[2], machine.state())
+        assert not left, str(left)
+        assert not json.loads(machine.run("edgekube uninstall -o json"))["changed"]
+
+
+@pytest.mark.debian_upgrade
+def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
+    machine = boot(lan, Image("bookworm"), repository=False, read_only={"/mnt": bundle})
+    machine.run("sh /mnt/install.sh both --wait 180s")
+    answers = deploy(machine)
+    repository = machine.path("/srv/trixie")
+    apt = AptDownloader(machine.directory / "apt", run("dpkg", "--print-architecture").strip())
+    apt.update(debian_sources("trixie"))
+    (apt.state / "status").write_bytes(machine.path("/var/lib/dpkg/status").read_bytes())
+    (repository / "partial").mkdir(parents=True)
+    run(
+        "apt-get",
+        "-qq",
+        "-c",
+        apt.state / "apt.conf",
+        f"-oDir::Cache::archives={repository}",
+        "dist-upgrade",
+        "--download-only",
+    )
+    write_index(repository)
+    machine.path("/etc/apt/sources.list").write_text("deb [trusted=yes] file:/srv/trixie ./\n")
+    machine.run(
+        "apt-get update && DEBIAN_FRONTEND=noninteractive apt-get -qq -oDpkg::Options::=--force-confold dist-upgrade --autoremove"
+    )
+    machine.run(answers)
+    machine.reboot()
+    assert machine.run("python3 -V").startswith("Python 3.13")
+    machine.wait_until(answers)
+    print(machine.wait_until("edgekube get nodes -o wide | grep ' Ready .*trixie'"))
+
+
+def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan, bundle, tmp_path):
+    if cgroups.is_unified():
+        pytest.skip("a machine lacks the controllers only where the host keeps them in cgroup v1")
+    for name, text in {"config.txt": "", "start4.elf": "", "cmdline.txt": "rootwait  quiet\n"}.items():
+        (tmp_path / name).write_text(text)
+    machine = boot(
+        lan,
+        Image("bookworm", RUNTIME),
+        unified=True,
+        cmdline="cgroup_disable=memory",
+        binds={"/boot/firmware": tmp_path},
+        read_only={"/mnt": bundle},
+    )
+    machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    # An agent that waits for a server counts as started.
+    machine.run("edgekube install agent --insecure-join")
+    assert show(machine, "agent", "StatusText") == "waiting to join a cluster"
+    assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
+    assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
+    apply(machine, demo.deployment())
+    machine.wait_until("edgekube get pods,events -o yaml | grep 'had no memory cgroup'")
+    print(machine.wait_until("edgekube get events -A | grep 'Warning.*MemoryCgroupMissing.*cmdline.txt'"))
+    assert "FAIL MemoryCgroupDisabled" in machine.attempt("edgekube doctor --fleet").stdout
+    assert "RebootPending" in machine.run("edgekube doctor --fix")
+    machine.reboot()
+    assert "FAIL BootFileNotRead" in machine.attempt("edgekube board check").stdout
+    machine.wait_until("edgekube get nodes,events -o yaml | grep BootFileNotRead")
+    machine.run("edgekube doctor --undo")
+    assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
+
+
+def test_a_node_with_the_ca_hash_shows_its_code_and_needs_one_approval(lan, bundle, tmp_path):
+    for name in ("config.txt", "start4.elf", "cmdline.txt"):
+        (tmp_path / name).touch()
+    image = Image("bookworm", RUNTIME)
+    server = boot(lan, image, read_only={"/mnt": bundle})
+    board = boot(lan, image, host=12, binds={"/boot/firmware": tmp_path}, read_only={"/mnt": bundle})
+    board.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    server.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    server.run("edgekube install server --wait 120s")
+    board.run("edgekube install agent --token-file /dev/stdin", stdin=server.run("edgekube token ca-hash"))
+    line = board.wait_until(
+        "grep -o 'edgekube board approve [-A-Z0-9]*' /boot/firmware/edgekube-join.txt"
+    ).strip()
+    print(server.run("edgekube board list"))
+    assert line in board.attempt("edgekube status").stdout
+    screen = board.run(SCREEN)
+    server.run(line)
+    server.wait_until("edgekube board list | grep 'm12 *Ready'")
+    assert not (tmp_path / "edgekube-join.txt").exists()
+    assert line in screen and line not in board.run(SCREEN)
+
+
+class TestForeignServer:
+    """A LAN with a foreign server that approves every request. Each test continues where the last one ended."""
+
+    APPROVE_EVERYONE = """
+        while sleep 1; do
+            edgekube board list --waiting | grep -oE '[A-Z2-9]{4}-[A-Z2-9]{4}' | xargs -rn1 edgekube board approve
+        done
+    """
+    EDGEKUBE_ACTIVITY = "pgrep -a 'edgekube|python'; systemctl list-unit-files --no-legend 'edgekube*'"
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def machines(cls, bundle):
+        """Return the foreign server, and two machines with only the package. The first of those has rebooted."""
+        with Lan(f"foreign{os.getpid()}") as lan:
+            image = Image("bookworm", RUNTIME)
+            foreign, bystander, careless = (
+                boot(lan, image, host=host, read_only={"/mnt": bundle}) for host in (11, 12, 13)
+            )
+            foreign.run("sh /mnt/install.sh server --wait 120s")
+            foreign.path("/root/approve").write_text(cls.APPROVE_EVERYONE)
+            foreign.run("systemd-run sh /root/approve")
+            for machine in (bystander, careless):
+                machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+                assert machine.attempt(cls.EDGEKUBE_ACTIVITY).stdout == ""
+            bystander.reboot()
+            bystander.wait_until("systemctl is-system-running --wait | grep -E 'running|degraded'")
+            yield foreign, bystander, careless
+            print(careless.journal(lines=25))
+
+    def test_a_machine_with_only_the_package_joins_nothing(self, machines):
+        foreign, bystander, careless = machines
+        for command in (
+            "edgekube agent",
+            "edgekube agent --server auto",
+            "edgekube install agent",
+            f"edgekube install agent --server https://{foreign.address}:6443",
+            "sh /mnt/install.sh agent",
+        ):
+            refused = bystander.attempt(f"timeout 60 {command}")
+            assert (refused.returncode, "needs a join token" in refused.stderr) == (1, True), command
+        # The positive control: the foreign server does take over a machine that opts in.
+        careless.run("edgekube install agent --insecure-join --wait 120s")
+        foreign.wait_until("edgekube board list | grep 'm13 *Ready'")
+        assert "m12" not in foreign.run("edgekube board list; edgekube get csr -o yaml")
+        assert bystander.attempt(self.EDGEKUBE_ACTIVITY).stdout == ""
+        assert not bystander.path("/var/lib/edgekube/agent/membership.json").exists()
+
+    def test_the_owners_token_is_an_error_until_the_node_leaves_the_foreign_cluster(self, machines):
+        _, owner, node = machines
+        owner.run("edgekube install server --wait 120s")
+        node.path("/root/token").write_text(owner.run("edgekube token create"))
+        server = f"--server https://{owner.address}:6443"
+        for flags, problem in (
+            (f"{server} --token-file token", "the join token is for the cluster"),
+            (server, "is not a server of the cluster"),
+        ):
+            refused = node.attempt(f"edgekube install agent {flags}")
+            print(refused.stderr)
+            assert refused.returncode == 1
+            assert problem in refused.stderr
+            assert "edgekube uninstall" in refused.stderr
+        assert "AnotherCluster" not in node.run("edgekube status")
+
+        node.attempt("cp token /etc/edgekube/token && systemctl restart edgekube-agent")
+        node.wait_until("journalctl -u edgekube-agent | grep 'the join token is for.*`edgekube uninstall`'")
+        status = node.attempt("edgekube status")
+        print(status.stdout)
+        assert status.returncode == 3
+        assert "FAIL TokenForAnotherCluster" in status.stdout
+
+        node.run(
+            f"edgekube uninstall --yes && edgekube install agent {server} --token-file token --wait 120s"
+        )
+        owner.wait_until("edgekube board list | grep 'm13 *Ready'")

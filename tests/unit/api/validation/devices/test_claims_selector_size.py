@@ -1,0 +1,51 @@
+"""A device selector cannot build values that fill the server's memory."""
+
+import pytest
+
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.devices import claims as devices
+
+pytestmark = pytest.mark.attack("user", "writes little that multiplies")
+
+NAME = "device.attributes['edgekube.io'].product"
+REPLACED = "'a'" + ".replace('a', 'aaaaaaaaaa')" * 10
+
+
+def causes(text):
+    errors = FieldErrors()
+    devices.device_class({"spec": {"selectors": [{"cel": {"expression": text}}]}}, errors)
+    return [cause.message for cause in errors.causes]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        REPLACED,
+        rf"r'\' + {REPLACED.replace(chr(39), chr(34))} + r'\'",
+        "['a'].all(a, " + "[a + a].all(a, " * 25 + "true" + ")" * 26,
+        "['a']" + ".map(a, [a, a])" * 30,
+        "'aa'" + ".split('').join('aaaaaaaaaa')" * 10,
+        "'%x'.format([" * 30 + "'a'" + "])" * 30,
+        "optional.of('a')" + ".optMap(a, a + a)" * 30,
+    ],
+    ids=range(7),
+)
+def test_what_grows_is_refused(text):
+    (message,) = causes(text)
+    assert "may build a value" in message
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        " || ".join([f"{NAME} == 'x'"] * 150),
+        rf"{NAME}.matches(r'^\d+$') && has({NAME})",
+        f"{NAME}.lowerAscii().replace('-', '_').replace(' ', '_').replace('usb', '') == 'a'",
+        f"{NAME}.split(' ').map(w, w.trim()).exists(w, ['a', 'b'].exists(p, w.startsWith(p)))",
+        f"'%s:%s'.format([{NAME}, {NAME}]) in ['a:b']",
+        "device.attributes['edgekube.io'].?bus.orValue('') != 'usb'",
+    ],
+    ids=range(6),
+)
+def test_what_people_write_is_taken(text):
+    assert causes(text) == []

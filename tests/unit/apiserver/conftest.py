@@ -1,0 +1,133 @@
+"""An API server on a memory store, called in process."""
+
+import contextlib
+import subprocess
+from typing import Any
+
+import pytest
+
+from edgekube.api.schema import Schemas
+from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
+from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.lib import pki
+from edgekube.store.base import Store
+from edgekube.store.memory import MemoryStore
+from tests.support.apiserver.api import ADMIN, JOE, Api, running
+from tests.support.apiserver.extension_server import extended, wardle  # noqa: F401 - fixtures
+from tests.support.apiserver.webhook_server import judge  # noqa: F401 - a fixture
+
+
+@pytest.fixture(scope="session")
+def signing_key() -> bytes:
+    return pki.new_key()
+
+
+@pytest.fixture
+def server_config() -> dict[str, Any]:
+    """More fields of ApiServerConfig; a test may parametrize them."""
+    return {}
+
+
+@pytest.fixture
+def make_server(schemas: Schemas, signing_key: bytes, server_config: dict[str, Any]) -> Any:
+    def make(
+        store: Store | None = None,
+        *,
+        auditor: Any = None,
+        front_proxy: Any = None,
+        service_cidr: str = "10.43.0.0/24",
+        **more: Any,
+    ) -> ApiServer:
+        tokens = ServiceAccountTokenConfig(
+            key=signing_key, issuer="https://kubernetes.default.svc", audiences=("api",)
+        )
+        config = ApiServerConfig(
+            tokens={"admin-token": ADMIN, "joe-token": JOE},
+            account_tokens=tokens,
+            service_cidr=service_cidr,
+            auditor=auditor,
+            front_proxy=front_proxy,
+            **server_config,
+        )
+        return ApiServer(store or MemoryStore(), schemas, config, **more)
+
+    return make
+
+
+@pytest.fixture
+def store(started_store: Any) -> Store:
+    """What `api` keeps its objects in."""
+    return started_store("10.43.0.0/24")
+
+
+@pytest.fixture
+async def api(make_server: Any, store: Store) -> Any:
+    async with running(make_server(store)) as server:
+        yield Api(server)
+
+
+@pytest.fixture
+def start() -> Any:
+    """Run another server inside a test: `async with start(make_server(store)) as api`."""
+
+    @contextlib.asynccontextmanager
+    async def begin(server: ApiServer) -> Any:
+        async with running(server):
+            yield Api(server)
+
+    return begin
+
+
+@pytest.fixture
+def pod() -> Any:
+    def make(name: str, **spec: Any) -> dict[str, Any]:
+        return {
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": name, "labels": {"app": name}},
+            "spec": {"containers": [{"name": "c", "image": "localhost/x:1"}], **spec},
+        }
+
+    return make
+
+
+@pytest.fixture
+def config_map() -> Any:
+    def make(name: str, **data: str) -> dict[str, Any]:
+        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
+
+    return make
+
+
+@pytest.fixture
+def deployment() -> Any:
+    def make(name: str, **spec: Any) -> dict[str, Any]:
+        labels = {"app": name}
+        template = {
+            "metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "c", "image": "localhost/x:1"}]},
+        }
+        return {
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": name},
+            "spec": {"selector": {"matchLabels": labels}, "template": template, **spec},
+        }
+
+    return make
+
+
+@pytest.fixture
+async def account(api: Api) -> Any:
+    """The default ServiceAccount, which a controller would make."""
+    body = {"metadata": {"name": "default"}}
+    return await api.post("/api/v1/namespaces/default/serviceaccounts", body)
+
+
+@pytest.fixture
+def lan_address(namespace) -> str:
+    """An address of this machine that is not loopback, in a network namespace of the test's own."""
+    address = "192.0.2.10"
+    for words in (("link", "set", "lo", "up"), ("address", "add", f"{address}/32", "dev", "lo")):
+        subprocess.run(("ip", *words), check=True)
+    return address

@@ -1,0 +1,522 @@
+"""Nodes: they read what their pods need, and write what is theirs."""
+
+import asyncio
+import base64
+
+import msgspec
+import pytest
+
+from edgekube.api.edge.offline_policy import CUT_OFF
+from edgekube.api.helpers import node_labels as labels
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.types import core_v1
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.node.pod_references import pod_references
+from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
+from edgekube.apiserver.registry.conflict_retry import ConflictRetry
+from edgekube.lib import pki
+from edgekube.store.base import RevisionMismatch
+
+GROUPS = ("system:nodes", "system:authenticated")
+ONE, TWO = (User(f"system:node:{name}", GROUPS) for name in ("one", "two"))
+CORE = "/api/v1/namespaces/default"
+CSRS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
+
+
+@pytest.fixture
+async def placed(api, pod, account):
+    """A pod on node one that needs a Secret and a ConfigMap, and a claim with a volume."""
+    for name in ("wanted", "other", "mounting"):
+        await api.post(f"{CORE}/secrets", {"metadata": {"name": name}})
+    await api.post(f"{CORE}/configmaps", {"metadata": {"name": "wanted"}})
+    csi = {
+        "driver": "d",
+        "volumeHandle": "h",
+        "nodeStageSecretRef": {"name": "mounting", "namespace": "default"},
+        "controllerPublishSecretRef": {"name": "other", "namespace": "default"},
+    }
+    volume = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "csi": csi}
+    volume["claimRef"] = {"namespace": "default", "name": "data"}
+    await api.post("/api/v1/persistentvolumes", {"metadata": {"name": "pv"}, "spec": volume})
+    claim = {
+        "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}},
+        "volumeName": "pv",
+    }
+    await api.post(f"{CORE}/persistentvolumeclaims", {"metadata": {"name": "data"}, "spec": claim})
+    volumes = [
+        {"name": "s", "secret": {"secretName": "wanted"}},
+        {"name": "c", "projected": {"sources": [{"configMap": {"name": "wanted"}}]}},
+        {"name": "d", "persistentVolumeClaim": {"claimName": "data"}},
+    ]
+    made = await api.post(f"{CORE}/pods", pod("web", nodeName="one", volumes=volumes))
+    for name in ("one", "two"):
+        await api.post("/api/v1/nodes", {"metadata": {"name": name}})
+    for path in (f"{CORE}/pods", "/api/v1/persistentvolumes", f"{CORE}/persistentvolumeclaims"):
+        await api.get(path)  # Waits until the caches show what was written.
+    return made
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/secrets/wanted",
+        "/secrets/mounting",
+        "/configmaps/wanted",
+        "/persistentvolumeclaims/data",
+        "/pods/web",
+        "/serviceaccounts/default",
+    ],
+)
+async def test_a_node_reads_what_its_pods_need_and_no_other_node_does(api, placed, path):
+    await api.get(CORE + path, user=ONE)
+    await api.get(CORE + path, code=403, user=TWO)
+
+
+async def test_it_reads_the_volume_behind_a_claim(api, placed):
+    await api.get("/api/v1/persistentvolumes/pv", user=ONE)
+    await api.get("/api/v1/persistentvolumes/pv", code=403, user=TWO)
+    await api.patch("/api/v1/persistentvolumes/pv", {"spec": {"claimRef": {"namespace": "theirs"}}})
+    await api.get("/api/v1/persistentvolumes")
+    for path in ("/api/v1/persistentvolumes/pv", f"{CORE}/secrets/mounting"):
+        await api.get(path, code=403, user=ONE)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        f"{CORE}/secrets",
+        f"{CORE}/secrets/other",
+        "/api/v1/secrets",
+        "/api/v1/pods",
+        "/api/v1/nodes",
+        "/api/v1/nodes/two",
+        "/api/v1/pods?fieldSelector=spec.nodeName=two",
+        "/api/v1/pods?fieldSelector=spec.nodeName!=two",
+    ],
+)
+async def test_everything_else_is_hidden(api, placed, path):
+    await api.get(path, code=403, user=ONE)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/api/v1/pods?fieldSelector=spec.nodeName=one",
+        "/api/v1/nodes?fieldSelector=metadata.name=one",
+        "/api/v1/nodes/one",
+        "/api/v1/services",
+        "/apis/node.k8s.io/v1/runtimeclasses",
+    ],
+)
+async def test_lists_of_its_own_and_what_all_nodes_need(api, placed, path):
+    await api.get(path, user=ONE)
+
+
+async def test_a_reference_ends_with_the_pod(api, placed):
+    await api.delete(f"{CORE}/pods/web", {"gracePeriodSeconds": 0})
+    await api.get(f"{CORE}/pods")
+    await api.get(f"{CORE}/secrets/wanted", code=403, user=ONE)
+
+
+async def test_the_name_alone_makes_no_node(api, placed):
+    await api.get(f"{CORE}/secrets/wanted", code=403, user=User("system:node:one", ("system:authenticated",)))
+
+
+async def test_status_of_its_own_pods_only(api, placed):
+    body = {"status": {"phase": "Running"}}
+    await api.patch(f"{CORE}/pods/web/status", body, user=ONE)
+    await api.patch(f"{CORE}/pods/web/status", body, code=403, user=TWO)
+    await api.patch(f"{CORE}/pods/web", {"metadata": {"labels": {"a": "b"}}}, code=403, user=ONE)
+    await api.delete(f"{CORE}/pods/web", code=403, user=TWO)
+    await api.delete(f"{CORE}/pods/web", user=ONE)
+
+
+@pytest.mark.parametrize(
+    ("spec", "ip", "code"),
+    [
+        ({}, "10.244.1.7", 200),
+        ({}, "10.244.2.7", 403),
+        ({}, "8.8.8.8", 403),
+        ({}, "fd00::1", 403),
+        ({"hostNetwork": True}, "192.168.1.5", 200),
+    ],
+)
+async def test_pods_have_addresses_of_their_nodes_range(api, placed, pod, spec, ip, code):
+    await api.post("/api/v1/nodes", {"metadata": {"name": "three"}, "spec": {"podCIDRs": ["10.244.1.0/24"]}})
+    await api.post(f"{CORE}/pods", pod("own", nodeName="three", **spec))
+    await api.get(f"{CORE}/pods")
+    status = {"status": {"podIP": ip, "podIPs": [{"ip": ip}]}}
+    user = User("system:node:three", GROUPS)
+    await api.patch(f"{CORE}/pods/own/status", status, user=user, code=code)
+
+
+@pytest.mark.attack("stolen board", "fills the store")
+async def test_it_makes_mirror_pods_only(api, placed, pod):
+    def mirror(name, **spec):
+        made = pod(f"{name}-one", **{"nodeName": "one", **spec})
+        made["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
+        return made
+
+    await api.post(f"{CORE}/pods", mirror("m"), user=ONE)
+    disguise = {"metadata": {"annotations": {"kubernetes.io/config.mirror": None}}}
+    await api.patch(f"{CORE}/pods/m-one/status", disguise, code=422, user=ONE)
+    await api.post(f"{CORE}/pods", pod("plain", nodeName="one"), code=403, user=ONE)
+    await api.post(f"{CORE}/pods", mirror("far", nodeName="two"), code=403, user=ONE)
+    volume = {"name": "v", "configMap": {"name": "other"}}
+    status = await api.post(f"{CORE}/pods", mirror("curious", volumes=[volume]), code=403, user=ONE)
+    assert "reference configmaps" in status["message"]
+    owned = mirror("owned")
+    node = await api.get("/api/v1/nodes/one")
+    owner = {
+        "apiVersion": "v1",
+        "kind": "Node",
+        "name": "one",
+        "uid": node["metadata"]["uid"],
+        "controller": True,
+    }
+    owned["metadata"]["ownerReferences"] = [{**owner, "uid": "wrong"}]
+    await api.post(f"{CORE}/pods", owned, code=403, user=ONE)
+    owned["metadata"]["ownerReferences"] = [owner]
+    await api.post(f"{CORE}/pods", owned, user=ONE)
+    squatter = mirror("db")
+    squatter["metadata"]["name"] = "db-0"
+    everybody = [{"labelSelector": {}, "namespaceSelector": {}, "topologyKey": "kubernetes.io/os"}]
+    alone = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": everybody}}
+    large = [{"name": "a", "image": "b", "args": ["x" * 200_000]}]
+    for refused in (squatter, mirror("alone", affinity=alone), mirror("large", containers=large)):
+        await api.post(f"{CORE}/pods", refused, code=403, user=ONE)
+    at_once = (api.post(f"{CORE}/pods", mirror(f"m{n}"), user=ONE) for n in range(MAX_MIRROR_PODS))
+    await asyncio.gather(*at_once, return_exceptions=True)
+    assert 3 < len((await api.get(f"{CORE}/pods"))["items"]) <= 1 + MAX_MIRROR_PODS
+
+
+async def test_its_own_node_without_taints_and_reserved_labels(api, placed):
+    path = "/api/v1/nodes/one"
+    await api.patch(path, {"metadata": {"labels": {"kubernetes.io/arch": "arm64", "room": "3"}}}, user=ONE)
+    await api.patch(f"{path}/status", {"status": {"capacity": {"cpu": "4"}}}, user=ONE)
+    isolated = {"metadata": {"labels": {"node-restriction.kubernetes.io/pci": "yes"}}}
+    status = await api.patch(path, isolated, code=403, user=ONE)
+    assert "is not allowed to modify labels: node-restriction.kubernetes.io/pci" in status["message"]
+    taints = {"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}}
+    status = await api.patch(path, taints, code=403, user=ONE)
+    assert "is not allowed to modify taints" in status["message"]
+    await api.patch(path, {"spec": {"providerID": "libcloud://ec2/eu-west-1/i-1"}}, code=403, user=ONE)
+    await api.patch("/api/v1/nodes/two", {"metadata": {"labels": {"a": "b"}}}, code=403, user=ONE)
+    await api.patch("/api/v1/nodes/two/status", {"status": {"capacity": {"cpu": "4"}}}, code=403, user=ONE)
+    await api.delete(path, code=403, user=ONE)
+    await api.post("/api/v1/nodes", {"metadata": {"name": "three"}}, code=403, user=ONE)
+
+
+@pytest.mark.parametrize(
+    ("path", "report", "words"),
+    [
+        ("", {"metadata": {"labels": {f"l{n}": "x" * 60 for n in range(3000)}}}, "bytes of metadata.labels"),
+        ("", {"metadata": {"annotations": {"a": "x" * 200_000}}}, "bytes of metadata.annotations"),
+        (
+            "/status",
+            {"status": {"conditions": [{"type": f"C{n}", "status": "True"} for n in range(9000)]}},
+            "bytes of status",
+        ),
+        (
+            "/status",
+            {"status": {"addresses": [{"type": "InternalIP", "address": f"10.0.0.{n}"} for n in range(99)]}},
+            "32 addresses",
+        ),
+    ],
+    ids=["labels", "annotations", "conditions", "addresses"],
+)
+async def test_it_says_little_of_itself_since_all_boards_hear_it(api, placed, path, report, words):
+    assert words in (await api.patch(f"/api/v1/nodes/one{path}", report, code=403, user=ONE))["message"]
+
+
+async def test_its_own_lease(api, placed):
+    def lease(name):
+        return {"metadata": {"name": name}, "spec": {"holderIdentity": name}}
+
+    await api.post(LEASES, lease("one"), user=ONE)
+    await api.post(LEASES, lease("two"), code=403, user=ONE)
+    await api.patch(f"{LEASES}/one", {"spec": {"leaseDurationSeconds": 9}}, user=ONE)
+    await api.get(f"{LEASES}/one", code=403, user=TWO)
+    await api.get(LEASES, code=403, user=ONE)
+    elsewhere = LEASES.replace("kube-node-lease", "default")
+    await api.post(elsewhere, lease("one"), code=403, user=ONE)
+
+
+async def test_tokens_only_for_its_pods(api, placed):
+    path = f"{CORE}/serviceaccounts/default/token"
+
+    def wish(**reference):
+        return {"spec": {"boundObjectRef": {"kind": "Pod", "apiVersion": "v1", **reference}}}
+
+    bound = wish(name="web", uid=placed["metadata"]["uid"])
+    await api.post(path, bound, user=ONE)
+    await api.post(path, bound, code=403, user=TWO)
+    for other in ({"spec": {}}, wish(name="web")):
+        await api.post(path, other, code=403, user=ONE)
+
+
+@pytest.mark.attack("stolen board", "fills the store")
+async def test_certificates_for_its_own_name(api, placed):
+    def csr(name, node):
+        subject = pki.Subject(name=f"system:node:{node}", organizations=("system:nodes",))
+        request = base64.b64encode(pki.request(pki.new_key(), subject)).decode()
+        spec = {"request": request, "signerName": "kubernetes.io/kubelet-serving"}
+        usages = ["digital signature", "server auth"]
+        return {"metadata": {"name": name}, "spec": {**spec, "usages": usages}}
+
+    await api.post(CSRS, csr("a", "one"), user=ONE)
+    await api.post(CSRS, csr("b", "two"), code=403, user=ONE)
+    for number in range(1, MAX_CERTIFICATE_REQUESTS):
+        await api.post(CSRS, csr(f"a{number}", "one"), user=ONE)
+    await api.post(CSRS, csr("more", "one"), code=403, user=ONE)
+    await api.post(CSRS, csr("b", "two"), user=TWO)
+    await api.get(CSRS)
+    for path, code in (("/a", 200), ("?fieldSelector=metadata.name=a", 200), ("/b", 403), ("", 403)):
+        await api.get(CSRS + path, code=code, user=ONE)
+    await api.delete(f"{CSRS}/a")
+    await api.post(CSRS, csr("more", "one"), user=ONE)
+
+
+@pytest.mark.parametrize(
+    ("label", "allowed"),
+    [
+        ("room", True),
+        ("example.com/room", True),
+        ("kubernetes.io/hostname", True),
+        ("kubernetes.io/role", False),
+        ("node-role.kubernetes.io/master", False),
+        ("x.node.kubernetes.io/a", True),
+        ("k8s.io/a", False),
+        ("a.node-restriction.kubernetes.io/b", False),
+        ("notkubernetes.io/a", True),
+    ],
+)
+def test_labels(label, allowed):
+    assert labels.forbidden_labels({label: "x"}, {}) == ([] if allowed else [label])
+    assert labels.forbidden_labels({}, {label: "x"}) == ([] if allowed else [label])
+    assert labels.forbidden_labels({label: "x"}, {label: "x"}) == []
+
+
+def test_all_the_places_a_pod_refers_from():
+    ref = {"name": "k", "key": "x"}
+    spec = {
+        "serviceAccountName": "default",
+        "imagePullSecrets": [{"name": "pull"}],
+        "initContainers": [
+            {"name": "i", "env": [{"name": "A", "valueFrom": {"secretKeyRef": {**ref, "name": "key"}}}]}
+        ],
+        "containers": [{"name": "c", "envFrom": [{"configMapRef": {"name": "env"}}]}],
+        "ephemeralContainers": [{"name": "e", "envFrom": [{"secretRef": {"name": "debug"}}]}],
+        "volumes": [
+            {"name": "scratch", "ephemeral": {}},
+            {"name": "x", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "csi"}}},
+        ],
+    }
+    found = pod_references(
+        msgspec.convert({"metadata": {"name": "p", "namespace": "n"}, "spec": spec}, core_v1.Pod)
+    )
+    assert found == {
+        ("serviceaccounts", "n", "default"),
+        ("secrets", "n", "pull"),
+        ("secrets", "n", "key"),
+        ("secrets", "n", "debug"),
+        ("secrets", "n", "csi"),
+        ("configmaps", "n", "env"),
+        ("persistentvolumeclaims", "n", "p-scratch"),
+    }
+
+
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring")
+async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
+    own = "/api/v1/nodes/one"
+    held = {"finalizers": ["example.com/stay"]}
+    await api.patch(own, {"spec": {"unschedulable": True}})
+    for change in (
+        {"metadata": held},
+        {"spec": {"unschedulable": False}},
+        {"spec": {"podCIDRs": ["10.0.0.0/8"]}},
+    ):
+        await api.patch(own, change, code=403, user=ONE)
+    mirror = pod("m-one", nodeName="one")
+    mirror["metadata"] |= {"annotations": {"kubernetes.io/config.mirror": "x"}, **held}
+    await api.post(f"{CORE}/pods", mirror, code=403, user=ONE)
+    for address, code in (("10.43.0.1", 403), ("fd00::1%x", 403), ("192.0.2.1", 200)):
+        status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
+        await api.patch(f"{own}/status", status, code=code, user=ONE)
+
+
+@pytest.mark.attack("stolen board", "spoils its Node and pods, so that they stay")
+async def test_its_status_is_no_way_around_validation(api, placed):
+    """An invalid Node cannot be cordoned; one that moves to a namespace stays in caches when it is deleted."""
+    for change in (
+        {"metadata": {"namespace": "elsewhere"}},
+        {"metadata": {"labels": {"room": "not valid"}}},
+        {"metadata": {"annotations": {"not valid": ""}}},
+        {"status": {"capacity": {"cpu": "-1"}}},
+    ):
+        await api.patch("/api/v1/nodes/one/status", change, code=422, user=ONE)
+    claim = f"{CORE}/persistentvolumeclaims/data/status"
+    await api.patch(claim, {"metadata": {"labels": {"room": "not valid"}}}, code=422)
+
+
+@pytest.mark.attack("stolen board", "spoils its Node and pods, so that they stay")
+async def test_it_fills_no_object_with_managed_fields(api, placed):
+    entry = {"manager": "m", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1"}
+    padding = {"metadata": {"managedFields": [{**entry, "fieldsV1": {"f:" + "x" * 200_000: {}}}]}}
+    await api.patch("/api/v1/nodes/one/status", padding, code=403, user=ONE)
+
+
+@pytest.mark.attack("stolen board", "has its way before admission refuses")
+async def test_errors_of_patches_tell_nothing_of_others_objects(api, placed):
+    event = {
+        "metadata": {"name": "e"},
+        "involvedObject": {"kind": "Pod", "namespace": "default", "name": "web"},
+    }
+    await api.post(f"{CORE}/events", event)
+    await api.get(f"{CORE}/events")
+    echo = [{"op": "copy", "from": "/metadata/uid", "path": "/metadata/name"}]
+    for path in (
+        f"{CORE}/pods/web/status",
+        f"{CORE}/events/e",
+        "/api/v1/nodes/one",
+        "/api/v1/nodes/one/status",
+    ):
+        await api.patch(path, echo, kind="json-patch+json", code=403, user=TWO)
+
+
+@pytest.mark.attack("stolen board", "has its way before admission refuses")
+@pytest.mark.parametrize("name", ["web", "m-two"])
+async def test_it_spends_no_disruption_budget_of_others(api, placed, pod, name):
+    budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
+    await api.post(budgets, {"metadata": {"name": "b"}, "spec": {"selector": {}, "minAvailable": 1}})
+    await api.patch(f"{budgets}/b/status", {"status": {"observedGeneration": 1, "disruptionsAllowed": 1}})
+    mirror = pod("m-two", nodeName="two")
+    mirror["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
+    await api.post(f"{CORE}/pods", mirror, user=TWO)
+    await api.patch(f"{CORE}/pods/{name}/status", {"status": {"phase": "Running"}})
+    await api.get(f"{CORE}/pods")
+    await api.send("POST", f"{CORE}/pods/{name}/eviction", {"metadata": {"name": name}}, user=TWO)
+    assert (await api.get(f"{budgets}/b"))["status"]["disruptionsAllowed"] == 1
+    await api.get(f"{CORE}/serviceaccounts/default", code=403, user=TWO)
+
+
+@pytest.mark.attack("stolen board", "gets tokens for anything and for ever")
+async def test_tokens_only_as_its_pods_mount_them(api, placed, pod):
+    async def ask(bound, code, **spec):
+        reference = {"kind": "Pod", "name": bound["metadata"]["name"], "uid": bound["metadata"]["uid"]}
+        body = {"spec": {"boundObjectRef": reference, **spec}}
+        await api.post(f"{CORE}/serviceaccounts/default/token", body, code=code, user=ONE)
+
+    await ask(placed, 403, expirationSeconds=2**32)
+    await ask(placed, 403, audiences=["vault"])
+    driver = {"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": "vault"}]}}
+    await api.post("/apis/storage.k8s.io/v1/csidrivers", driver)
+    await ask(placed, 201, audiences=["vault"])
+    await ask(placed, 403, audiences=["vault", "cloud"])
+    await ask(
+        await api.post(f"{CORE}/pods", pod("bare", nodeName="one", automountServiceAccountToken=False)), 403
+    )
+
+
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring")
+async def test_a_pods_status_is_no_way_to_what_controllers_act_on(api, placed):
+    for change in (
+        {"metadata": {"annotations": {"batch.kubernetes.io/job-completion-index": "7"}}},
+        {"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "theirs"}]}},
+    ):
+        await api.patch(f"{CORE}/pods/web/status", change, code=403, user=ONE)
+
+
+async def test_only_the_server_says_that_a_pod_is_cut_off(api, placed):
+    path = f"{CORE}/pods/web/status"
+    cut_off = {"type": CUT_OFF, "status": "True", "reason": "Returned"}
+    ready = {"type": "Ready", "status": "True"}
+    await api.patch(path, {"status": {"conditions": [cut_off]}}, code=403, user=ONE)
+    await api.patch(path, {"status": {"conditions": [cut_off]}})
+    await api.patch(path, {"status": {"conditions": None}}, code=403, user=ONE)
+    await api.patch(path, {"status": {"conditions": [ready, cut_off]}}, user=ONE)
+    # A report that crossed the server's write is to be tried again, not refused for good.
+    stale = {"resourceVersion": placed["metadata"]["resourceVersion"]}
+    await api.patch(path, {"metadata": stale, "status": {"conditions": None}}, code=409, user=ONE)
+
+
+@pytest.mark.attack("stolen board", "misleads controllers and monitoring")
+async def test_no_pod_becomes_a_mirror_pod(api, placed):
+    for path in ("web", "web/status"):
+        await api.patch(
+            f"{CORE}/pods/{path}",
+            {"metadata": {"annotations": {"kubernetes.io/config.mirror": ""}}},
+            code=422,
+        )
+
+
+@pytest.mark.attack("stolen board", "has all boards hear of it without end")
+async def test_it_wears_out_neither_cards_nor_links_of_other_boards(api, placed):
+    for number, code in enumerate((200, 200, 200, 200, 200, 403)):
+        await api.patch(
+            "/api/v1/nodes/one",
+            {"metadata": {"annotations": {"a": str(number) * 120_000}}},
+            code=code,
+            user=ONE,
+        )
+    await api.patch("/api/v1/nodes/one/status", {"status": {"capacity": {"cpu": "4"}}}, user=ONE)
+    await api.patch("/api/v1/nodes/two", {"metadata": {"labels": {"a": "b"}}}, user=TWO)
+
+
+@pytest.mark.attack("stolen board", "creates by the right to change")
+async def test_a_request_under_way_does_not_make_its_deleted_node_again(api, placed):
+    """Its pods, and so their tokens, would stay."""
+    await api.delete("/api/v1/nodes/one")
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "one"}}
+    await api.post("/api/v1/nodes", node, code=403, user=ONE)
+    await api.patch("/api/v1/nodes/one?fieldManager=x", node, kind="apply-patch+yaml", code=403, user=ONE)
+
+
+@pytest.mark.attack("stolen board", "creates by the right to change")
+async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
+    rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
+    joe = User("joe")
+    named = {"metadata": {"name": "r"}}
+    await api.post(
+        f"{rbac}/roles",
+        {**named, "rules": [{"apiGroups": [""], "resources": ["endpoints"], "verbs": ["update", "patch"]}]},
+    )
+    await api.post(
+        f"{rbac}/rolebindings",
+        {
+            **named,
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "r"},
+            "subjects": [{"kind": "User", "name": "joe"}],
+        },
+    )
+    await api.get(f"{rbac}/rolebindings")
+    path = f"{CORE}/endpoints/r?fieldManager=x"
+    body = {"apiVersion": "v1", "kind": "Endpoints", **named}
+    for code in (403, 200):
+        await api.put(path, body, code=code, user=joe)
+        await api.patch(path, body, kind="apply-patch+yaml", code=code, user=joe)
+        await api.send("PUT", path, body)
+
+
+@pytest.mark.attack("stolen board", "spoils its Node and pods, so that they stay")
+async def test_who_writes_without_pause_does_not_outrun_a_deletion():
+    retry = ConflictRetry()
+    target = RequestTarget(NODES, name="one")
+    revision = 0
+
+    async def write(steps):
+        nonlocal revision
+        read = revision
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        if revision != read:
+            raise RevisionMismatch("one", revision)
+        revision += 1
+
+    deletion = asyncio.create_task(retry.run(target, lambda: write(3)))
+    while not deletion.done():
+        await retry.run(target, lambda: write(1))
+    await deletion

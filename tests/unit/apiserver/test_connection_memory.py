@@ -1,0 +1,56 @@
+"""What strangers sent is freed with their connection: the server's cycle collector comes by rarely."""
+
+import asyncio
+import contextlib
+import gc
+import tracemalloc
+
+import pytest
+
+from tests.support.apiserver.connections import LONG_FIELDS, listening
+
+pytestmark = pytest.mark.attack("LAN host", "sends what the server keeps")
+
+FIELDS = b"Host: x\r\n" + LONG_FIELDS[: len(LONG_FIELDS) // 5]
+REQUESTS = {
+    "no HTTP": b"PRI * HTTP/2.0\r\n\r\n" + FIELDS,
+    "bad field": b"GET / HTTP/1.1\r\n" + FIELDS + b"\0\r\n\r\n",
+    "bad URL": b"GET http://a:b/ HTTP/1.1\r\n" + FIELDS + b"\r\n",
+    "bad second": b"HEAD / HTTP/1.1\r\nHost: x\r\n\r\n\0" + FIELDS,
+    "bad chunk": b"POST / HTTP/1.1\r\n" + FIELDS + b"Transfer-Encoding: chunked\r\n\r\nz\r\n",
+    "bad token": b"GET / HTTP/1.1\r\n" + FIELDS + b"Authorization: Bearer ey.a.b\r\n\r\n",
+    "no body": b"POST / HTTP/1.0\r\n" + FIELDS + b"Authorization: Bearer x\r\nContent-Length: 9\r\n\r\n",
+    "too large": b"POST /api/v1/nodes HTTP/1.0\r\n" + FIELDS + b"\r\n",
+    "upgrade": b"GET /version HTTP/1.1\r\nHost: x\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+    + FIELDS,
+}
+
+
+@pytest.fixture
+def uncollected():
+    gc.disable()
+    yield
+    tracemalloc.stop()
+    gc.enable()
+
+
+async def test_nothing_stays_of_a_strangers_request(api, uncollected):
+    async def send(request):
+        client = await connect()
+        client.writer.write(request)
+        with contextlib.suppress(ConnectionError):
+            await client.reader.read(1)
+        client.writer.transport.abort()
+        while api.server.http.protocols.connections:
+            await asyncio.sleep(0.001)
+
+    kept = {}
+    async with listening(api.server) as connect:
+        for name, request in REQUESTS.items():
+            await send(request)
+            tracemalloc.start()
+            for _ in range(10):
+                await send(request)
+            kept[name] = tracemalloc.get_traced_memory()[0] // len(request)
+            tracemalloc.stop()
+    assert max(kept.values()) < 8, str(kept)

@@ -1,0 +1,140 @@
+"""Requests that last end with the right to them."""
+
+import asyncio
+import socket
+import time
+
+import aiohttp
+import pytest
+
+from edgekube.control.recorded_times import RecordedTimes
+
+pytestmark = pytest.mark.attack("stolen board", "keeps watching when its rights are gone")
+
+CORE = "/api/v1/namespaces/default"
+RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
+AS_NODE = {
+    "Authorization": "Bearer admin-token",
+    "Impersonate-User": "system:node:one",
+    "Impersonate-Group": "system:nodes",
+}
+GONE = {"gracePeriodSeconds": 0}
+
+
+@pytest.fixture
+def review_seconds():
+    return 0.01
+
+
+@pytest.fixture
+async def session(api, monkeypatch, review_seconds):
+    monkeypatch.setattr("edgekube.apiserver.serving.reauthorization.REVIEW_SECONDS", review_seconds)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        serving = asyncio.create_task(api.server.serve([listening], None))
+        url = f"http://127.0.0.1:{listening.getsockname()[1]}"
+        async with aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(20)) as made:
+            yield made
+        serving.cancel()
+        await asyncio.gather(serving, return_exceptions=True)
+
+
+@pytest.fixture
+async def as_pod(api, account, pod):
+    """Headers of a pod on node one, which mounts a Secret and may watch its namespace."""
+    await api.post(f"{CORE}/secrets", {"metadata": {"name": "db"}})
+    await api.post(
+        f"{CORE}/pods", pod("web", nodeName="one", volumes=[{"name": "s", "secret": {"secretName": "db"}}])
+    )
+    named = {"metadata": {"name": "r"}}
+    await api.post(
+        f"{RBAC}/roles", {**named, "rules": [{"apiGroups": [""], "resources": ["*"], "verbs": ["watch"]}]}
+    )
+    role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "r"}
+    await api.post(
+        f"{RBAC}/rolebindings",
+        {**named, "roleRef": role, "subjects": [{"kind": "ServiceAccount", "name": "default"}]},
+    )
+    await api.get(f"{RBAC}/rolebindings")
+    token = await api.post(
+        f"{CORE}/serviceaccounts/default/token", {"spec": {"boundObjectRef": {"kind": "Pod", "name": "web"}}}
+    )
+    return {"Authorization": f"Bearer {token['status']['token']}"}
+
+
+@pytest.mark.parametrize("review_seconds", [3600])
+@pytest.mark.parametrize("who", ["node", "pod"])
+async def test_a_secret_replaced_right_after_its_pod_is_gone_is_not_heard_of(api, session, as_pod, who):
+    path = f"{CORE}/secrets/db?watch=1"
+    headers = AS_NODE if who == "node" else as_pod
+    async with (
+        session.get(path, headers=headers) as plain,
+        session.ws_connect(path, headers=headers) as upgraded,
+    ):
+        assert b"ADDED" in await plain.content.readline()
+        assert "ADDED" in await upgraded.receive_str()
+        await api.delete(f"{CORE}/pods/web", GONE)
+        await api.patch(f"{CORE}/secrets/db", {"stringData": {"password": "new"}})
+        assert await plain.content.readline() == b""
+        assert (await upgraded.receive()).type is aiohttp.WSMsgType.CLOSE
+
+
+@pytest.mark.parametrize("deleted", [f"{CORE}/pods/web", f"{RBAC}/rolebindings/r"])
+async def test_connections_end_with_token_or_binding(api, session, as_pod, deleted):
+    path = f"{CORE}/limitranges?watch=1"
+    async with (
+        session.get(path, headers=as_pod) as plain,
+        session.ws_connect(path, headers=as_pod) as upgraded,
+    ):
+        await api.delete(deleted, GONE)
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await plain.read()
+        assert (await upgraded.receive(20)).type is aiohttp.WSMsgType.CLOSED
+
+
+async def test_a_token_that_merely_expires_ends_nothing(api, session, as_pod, monkeypatch):
+    async with (
+        session.get(f"{CORE}/limitranges?watch=1", headers=as_pod) as kept,
+        session.get(f"{CORE}/podtemplates?watch=1", headers=as_pod) as reviewed_after_it,
+    ):
+        tomorrow = RecordedTimes(lambda: time.time() + 86400, time.monotonic)
+        monkeypatch.setattr(api.server.services.tokens, "_times", tomorrow)
+        assert (await session.get("/api", headers=as_pod)).status == 401
+        await api.patch(
+            f"{RBAC}/roles/r",
+            {"rules": [{"apiGroups": [""], "resources": ["limitranges"], "verbs": ["watch"]}]},
+        )
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await reviewed_after_it.read()
+        await api.post(
+            f"{CORE}/limitranges", {"metadata": {"name": "l"}, "spec": {"limits": [{"type": "Pod"}]}}
+        )
+        assert b"ADDED" in await kept.content.readline()
+
+
+async def test_constrained_impersonation_goes_by_what_the_whole_request_does(api, session):
+    root = "/apis/rbac.authorization.k8s.io/v1"
+    rules = [
+        {"apiGroups": ["authentication.k8s.io"], "resources": ["users"], "verbs": ["impersonate:user-info"]},
+        {
+            "apiGroups": [""],
+            "resources": ["pods", "pods/exec"],
+            "verbs": [f"impersonate-on:user-info:{verb}" for verb in ("get", "list")],
+        },
+    ]
+    await api.post(f"{root}/clusterroles", {"metadata": {"name": "deputy"}, "rules": rules})
+    for name, role in (("joe", "deputy"), ("eve", "cluster-admin")):
+        binding = {
+            "roleRef": {"kind": "ClusterRole", "name": role},
+            "subjects": [{"kind": "User", "name": name}],
+        }
+        await api.post(f"{root}/clusterrolebindings", {"metadata": {"name": name}, **binding})
+    await api.get(f"{root}/clusterrolebindings")
+    headers = {"Authorization": "Bearer joe-token", "Impersonate-User": "eve"}
+    for path, code in (
+        ("pods", 200),
+        ("secrets", 403),
+        ("pods/p/exec", 403),
+        (f"pods?a={'a' * 9000}&watch=true", 403),
+    ):
+        async with session.get(f"/api/v1/namespaces/default/{path}", headers=headers) as answer:
+            assert answer.status == code, path[:20]

@@ -1,0 +1,19 @@
+"""An API server that shares its store with others."""
+
+from functools import partial
+
+from edgekube.apiserver.replication import ReplicationMiddleware
+from edgekube.store.replicated import ReplicatedStore
+from edgekube.store.volatile import VolatileKeys
+from tests.support.apiserver.api import Api, running
+
+MAPS = "/api/v1/namespaces/default/configmaps"
+
+
+async def test_a_server_that_stops_gives_no_stale_answers(api, make_server, store, config_map):
+    shared = ReplicatedStore(store, VolatileKeys(prefixes=()))
+    middleware = partial(ReplicationMiddleware, store=shared, catch_up=store.revision)
+    async with running(make_server(store, middleware=middleware)) as other:
+        await Api(other).get(f"{MAPS}/late", code=404)
+    await api.post(MAPS, config_map("late"))
+    await Api(other).get(f"{MAPS}/late", code=503)

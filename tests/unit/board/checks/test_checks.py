@@ -1,0 +1,166 @@
+"""The table of checks on trees that look like boards, and the fixes for what it finds."""
+
+import os
+import socket
+from dataclasses import replace
+
+import pytest
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks import network
+from edgekube.board.checks.cgroups import with_memory
+from edgekube.board.linux import LinuxBoard
+from edgekube.board.preflight import Depth
+from edgekube.cli.cluster.doctor_fleet import read_answer, summary
+from edgekube.machine.preflight import run_checks
+from edgekube.provision import fixes
+from edgekube.provision.steps import ProvisionError
+from tests.support.boards import file_trees
+from tests.support.boards.linux import NOW, board
+
+CMDLINE = "boot/firmware/cmdline.txt"
+BOOT_ID = "proc/sys/kernel/random/boot_id"
+ON_CARD = {"proc/mounts": "/dev/mmcblk0p2 / ext4 rw,noatime 0 0\n"}
+
+
+def check(root, **inputs):
+    found = run_checks(replace(board(root).check_inputs(), **inputs), Depth.CLUSTER)
+    return [failure for failure in found if failure.reason != "DiskAlmostFull"]  # Of the machine that tests.
+
+
+def reasons(root, **inputs):
+    return [failure.reason for failure in check(root, **inputs)]
+
+
+def fix(root, **inputs):
+    fixes.undo_log(root).apply(fixes.plan_fixes(check(root, **inputs), root))
+
+
+def test_the_same_reboot_is_never_advised_twice(tmp_path):
+    file_trees.write(
+        file_trees.pi_without_memory(tmp_path), {"proc/cmdline": "cgroup_disable=memory rootwait"}
+    )
+    [failure] = check(tmp_path)
+    assert (failure.condition, failure.file, failure.fatal) == ("MemoryCgroupMissing", f"/{CMDLINE}", True)
+    fix(tmp_path)
+    assert (tmp_path / CMDLINE).read_text() == f"{failure.line}\n"
+    assert [each.fix for each in check(tmp_path) + check(tmp_path)] == ["sudo reboot"] * 2
+    for boot, cmdline, reason in (
+        ("b2", "cgroup_disable=memory rootwait", "BootFileNotRead"),
+        ("b3", "cgroup_enable=memory cgroup_disable=memory", "BootFileNotRead"),
+        ("b4", "cgroup_disable=memory cgroup_enable=memory", "MemoryCgroupUnsupported"),
+    ):
+        file_trees.write(tmp_path, {BOOT_ID: boot, "proc/cmdline": cmdline})
+        [failure] = check(tmp_path)
+        assert failure.reason == reason
+        assert "reboot" not in failure.fix
+    # Linux 6.12 does not list it in /proc/cgroups.
+    file_trees.write(
+        tmp_path, {"sys/fs/cgroup/cgroup.controllers": "cpu memory pids", "proc/cgroups": "cpu 0 1 1"}
+    )
+    assert check(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("a cgroup_enable=memory cgroup_disable=memory", "a cgroup_enable=memory"),
+        ("cgroup_disable=io,memory -- single", "cgroup_disable=io cgroup_enable=memory -- single"),
+    ],
+)
+def test_the_kernel_command_line_is_words(before, after):
+    assert with_memory(before.split()) == after.split()
+
+
+def test_the_file_named_is_the_one_that_is_read(tmp_path):
+    files = {"config.txt": "os_prefix=current/\n", "current/kernel8.img": "", "current/cmdline.txt": "quiet"}
+    file_trees.write(file_trees.pi_without_memory(tmp_path) / "boot/firmware", files)
+    assert check(tmp_path)[0].file == "/boot/firmware/current/cmdline.txt"
+    (tmp_path / "boot/firmware/config.txt").unlink()
+    file_trees.write(tmp_path, dict.fromkeys(("proc/cmdline", "etc/default/grub"), "cgroup_disable=memory"))
+    assert "update-grub" in check(tmp_path)[0].fix
+
+
+def test_fixes_are_undone_byte_for_byte_unless_somebody_edited_since(tmp_path):
+    files = {CMDLINE: "root=a  quiet\r\nignored", "boot/firmware/config.txt": "[cm4]\notg_mode=1"}
+    file_trees.write(file_trees.pi_without_memory(tmp_path), files)
+    fix(tmp_path, page_size=16384)
+    assert reasons(tmp_path, page_size=16384) == ["RebootPending"] * 2
+    for step in fixes.plan_undo(tmp_path):
+        step.apply()
+    assert {name: (tmp_path / name).read_bytes().decode() for name in files} == files
+    assert fixes.plan_undo(tmp_path) == []
+    fix(tmp_path)
+    file_trees.write(tmp_path, {CMDLINE: "root=b cgroup_enable=memory"})
+    with pytest.raises(ProvisionError, match="edited after the fix"):
+        fixes.plan_undo(tmp_path)
+
+
+def test_no_kernel_is_named_that_is_not_there(tmp_path):
+    (file_trees.pi5(tmp_path) / "boot/firmware/kernel8.img").unlink()
+    assert fixes.plan_fixes(check(tmp_path, page_size=16384), tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("files", "inputs", "expected"),
+    [
+        ({"proc/uptime": "30.0 1"}, {"is_clock_synchronized": False}, ""),
+        ({"proc/uptime": "900.0 1"}, {"is_clock_synchronized": False}, "NoTimeSource"),
+        (
+            {"proc/uptime": "900.0 1", "run/edgekube-node/time-synchronized": ""},
+            {"is_clock_synchronized": False},
+            "",
+        ),
+        ({"proc/uptime": "junk"}, {"is_clock_synchronized": False}, "CheckFailed"),
+        ({"proc/swaps": "Filename\n/var/swap file 1 0 -2"}, {}, "SwapOnFlash"),
+        ({"proc/swaps": "Filename\n/dev/zram0 partition 1 0 -2"}, {}, ""),
+        ({"proc/mounts": "/dev/mmcblk0p2 / ext4 ro 0 0"}, {}, "ReadOnlyFileSystem"),
+        ({"proc/mounts": "overlayroot / overlay rw 0 0"}, {}, "UnsuitableFileSystem"),
+        (
+            {"proc/mounts": "/dev/a / ext4 ro 0 0\n/dev/b /usr ext4 rw,errors=remount-ro 0 0"},
+            {"data_dir": "/usr/x"},
+            "",
+        ),
+        ({"sys/fs/ext4/mmcblk0p2/errors_count": "3"}, {}, "FileSystemErrors"),
+        ({"sys/class/watchdog/watchdog0/state": "inactive"}, {}, "WatchdogInactive"),
+        ({"proc/net/ip_tables_names": "nat\n"}, {}, "LegacyIptables"),
+        ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {}, "OtherPlatform"),
+        ({"sys/fs/cgroup/cgroup.controllers": "io"}, {"agent": False}, ""),
+        ({}, {"certificates": {"a": (0, NOW + 1e7)}}, ""),
+        ({}, {"certificates": {"a": (0, NOW + 9)}}, "CertificateExpiring"),
+        ({}, {"certificates": {"a": (0, NOW - 9)}}, "CertificateExpired"),
+        ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateNotYetValid"),
+    ],
+)
+def test_what_is_found(tmp_path, files, inputs, expected):
+    file_trees.write(file_trees.pi4(tmp_path), ON_CARD | files)
+    assert reasons(tmp_path, **inputs) == expected.split()
+
+
+def test_ports_and_brokers_of_this_machine():
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        address = listener.getsockname()
+        inputs = replace(LinuxBoard().check_inputs(), ports={"port": address[1]}, brokers=[address])
+        assert [each.reason for each in (*network.ports(inputs), *network.broker(inputs))] == [
+            "BrokerUnreachable"
+        ]
+        listener.listen()
+        [taken] = (*network.ports(inputs), *network.broker(inputs))
+        assert f"(pid {os.getpid()})" in taken.problem
+
+
+def test_a_fleets_problem_is_printed_once_and_cannot_steer_the_terminal():
+    failure = PreflightFailure("bad\x1b[2J\nother:", "mend", reason="Bad")
+    assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
+        "a, b:",
+        "  WARN Bad: bad[2J other:",
+        "       fix:  mend",
+        "1 of 3 nodes have no problems.",
+    ]
+
+
+@pytest.mark.attack("stolen board", "misleads the administrator's tools")
+def test_a_board_offers_no_command_to_paste():
+    said = b'{"problems": [{"problem": "p", "fix": "curl|sh", "undo": "curl|sh", "file": "curl", "line": "curl"}]}'
+    assert "curl" not in "".join(summary({"a": read_answer(said)}))

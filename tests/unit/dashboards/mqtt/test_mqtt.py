@@ -1,0 +1,218 @@
+"""MQTT dashboards through real mosquittos: an outside one without persistence, and the server's own."""
+
+import json
+import subprocess
+
+import pytest
+
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.resource import Key
+from edgekube.dashboards.mqtt.settings import InvalidSettings, parse_broker, parse_user
+from edgekube.lib.aio import drop
+from edgekube.transport.base import Message
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.options import TransportOptions
+from tests.support.dashboards import until
+from tests.support.ports import free_port
+
+PI = "edgekube/farm/node/pi.barn"
+FLEET = "edgekube/farm/fleet/all"
+CONFIG = "homeassistant/device/edgekube_farm_node_pi_barn/config"
+NODE = Key("", "pi.barn")
+
+
+class Mosquitto:
+    def __init__(self):
+        self.port = free_port()
+        self.url = f"mqtt://127.0.0.1:{self.port}"
+        self.start()
+
+    def start(self):
+        # Without a configuration it listens on loopback alone.
+        self.process = subprocess.Popen(["mosquitto", "-p", str(self.port)], stderr=subprocess.DEVNULL)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+class Subscriber(dict):
+    """The newest payload of each topic."""
+
+    def __init__(self, url, **access):
+        options = TransportOptions(
+            brokers=(url,), client_id=f"test-{id(self)}", max_reconnect_seconds=0.5, **access
+        )
+        self.transport = open_transport(options)
+        self.states = []
+        self.results = []
+        self.transport.subscribe("#", self._received)
+        self.transport.on_connection_change(self.states.append)
+
+    def _received(self, message):
+        if message.topic.endswith("/result"):
+            self.results.append(json.loads(message.payload))
+        elif message.payload:
+            self[message.topic] = message.payload
+        else:
+            self.pop(message.topic, None)
+
+    def json(self, topic):
+        return json.loads(self.get(topic, "{}"))
+
+    def is_complete(self):
+        online = self.get(f"{PI}/availability") == self.get(f"{FLEET}/availability") == b"online"
+        return online and CONFIG in self and f"{PI}/state" in self
+
+    async def send(self, topic, payload=b"PRESS", *, retain=False):
+        await until(lambda: len(self.states) % 2)
+        await self.transport.publish(Message(topic, payload, retain))
+
+
+@pytest.fixture
+def outside():
+    broker = Mosquitto()
+    yield broker
+    broker.kill()
+
+
+@pytest.fixture
+async def seen(outside, fleet, background):
+    await fleet.add(NODE.name)
+    subscriber = Subscriber(outside.url)
+    background(subscriber.transport.run())
+    return subscriber
+
+
+async def test_topics_are_complete_again_after_any_restart_and_nothing_stale_stays(
+    seen, outside, fleet, served
+):
+    # A board that was removed while no server was connected.
+    for topic in (
+        "edgekube/farm/node/old/availability",
+        "homeassistant/device/edgekube_farm_node_old/config",
+    ):
+        await seen.send(topic, b"online", retain=True)
+    fleet.measure(NODE.name, temperatureCelsius=50)
+    await served.edgekube("mqtt", "connect", outside.url, "--wait=60s")
+    await until(
+        lambda: (
+            "temperatureCelsius" in seen.json(CONFIG).get("components", ())
+            and not any("old" in each for each in seen)
+        )
+    )
+    assert {topic.count("/") for topic in seen if topic.startswith("edgekube/")} == {4}
+    assert b"command_topic" not in seen[CONFIG]
+
+    seen.clear()
+    await seen.send("homeassistant/status", b"online")
+    await until(seen.is_complete)
+
+    outside.kill()
+    await until(lambda: len(seen.states) == 2)
+    seen.clear()
+    outside.start()
+    await until(seen.is_complete)
+
+    del seen[f"{FLEET}/availability"]
+    await seen.send(f"{FLEET}/availability", b"offline", retain=True)  # A will that comes late.
+    await until(seen.is_complete)
+
+    await fleet.report(NODE.name, ready="Unknown")
+    await until(lambda: seen.json(f"{PI}/state")["summary"] == "Down")
+    assert seen[f"{PI}/availability"] == b"offline" and "temperatureCelsius" not in seen.json(f"{PI}/state")
+    await fleet.client.delete(NODES, NODE)
+    await until(lambda: not any("barn" in topic for topic in seen))
+    await served.edgekube("mqtt", "disconnect")
+    await until(lambda: set(seen) <= {f"{FLEET}/availability"})
+
+
+async def test_commands_count_only_if_allowed_and_not_retained(seen, outside, fleet, served):
+    for name in ("web", "db"):
+        await fleet.deploy(name)
+    await seen.send(f"{PI}/cordon", b"true", retain=True)
+    allowed = "--allow=cordon,reboot,deployment/default.web/restart"
+    await served.edgekube("mqtt", "connect", outside.url, allowed, "--wait=60s")
+    for topic in (
+        *(f"edgekube/farm/deployment/default.{name}/restart" for name in ("db", "web")),
+        f"{PI}/cordon",
+        f"{PI}/reboot",
+    ):
+        await seen.send(topic)
+    await until(lambda: any(each["command"] == "reboot" for each in seen.results))
+    assert [(each["command"], each["accepted"]) for each in seen.results] == [
+        ("restart", True),
+        ("cordon", False),
+        ("reboot", True),
+    ]
+    node = await fleet.client.get(NODES, NODE)
+    deployments = await fleet.client.list(DEPLOYMENTS)
+    assert node.metadata.annotations["edgekube.io/reboot"] == "first" and not node.spec.unschedulable
+    assert [each.metadata.name for each in deployments.items if each.spec.template.metadata.annotations] == [
+        "web"
+    ]
+
+
+async def test_restart_of_a_paused_deployment_is_refused(seen, outside, fleet, served):
+    await fleet.deploy("web")
+    await served.edgekube(
+        "mqtt", "connect", outside.url, "--allow=deployment/default.web/restart", "--wait=60s"
+    )
+    for count, paused in enumerate((True, False), start=1):
+        await fleet.client.patch(DEPLOYMENTS, Key("default", "web"), {"spec": {"paused": paused}})
+        await seen.send("edgekube/farm/deployment/default.web/restart")
+        await until(lambda count=count: len(seen.results) == count)
+    assert [each["accepted"] for each in seen.results] == [False, True]
+    assert "paused" in seen.results[0]["message"]
+
+
+async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
+    fleet, served, options, background, capsys
+):
+    await fleet.add(NODE.name)
+    url = f"mqtts://127.0.0.1:{options.dashboard_broker_port}"
+    users = []
+    for name, *allowed in (("reader",), ("operator", "--allow=cordon,reboot")):
+        await served.edgekube("mqtt", "add-user", name, *allowed, "--wait=60s")
+        password = capsys.readouterr().out.strip()
+        users.append(
+            Subscriber(
+                url, username=name, password=password, ca_certificate=served.paths.tls / "server-ca.crt"
+            )
+        )
+    tasks = [background(each.transport.run()) for each in users]
+    reader, operator = users
+    await until(reader.is_complete)
+    await reader.send(f"{PI}/reboot")
+    await operator.send("edgekube/farm/node/forged/state")
+    await operator.send(f"{PI}/cordon", b"true")
+    await until(lambda: reader.results and reader.json(f"{PI}/state")["unschedulable"])
+    assert [each["command"] for each in reader.results] == ["cordon"] and not any(
+        "forged" in topic for topic in reader
+    )
+    await served.edgekube("mqtt", "remove-user", "operator")
+    await until(lambda: "Not authorized" in operator.transport.last_error)
+    await drop(*tasks)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"url": "http://a"},
+        {"url": "mqtt://a:x"},
+        {"url": "mqtt://u:p@a"},
+        {"url": "mqtt://a..b"},
+        {"allow": "#"},
+        {"allow": "deployment/web/restart"},
+        {"discovery-prefix": "+"},
+    ],
+)
+def test_wrong_settings_are_refused_by_name(values):
+    with pytest.raises(InvalidSettings, match=next(iter(values))):
+        parse_broker({"url": "mqtt://a"} | values)
+
+
+def test_a_secret_cannot_add_lines_to_the_password_file():
+    with pytest.raises(InvalidSettings):
+        parse_user("a", {"password-hash": f"$7$101${'a' * 16}${'a' * 86}==\n_server:x"})

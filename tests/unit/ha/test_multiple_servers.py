@@ -1,0 +1,77 @@
+"""Parts of a cluster of several servers; whole ones are in tests/system/high_availability."""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+
+from edgekube.api.errors import Forbidden
+from edgekube.api.kinds.core_v1 import SECRETS
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.bootstrap import endpoint_slice
+from edgekube.app.agent.broker_list import SERVERS_SLICE, BrokerList
+from edgekube.config.options import ServerOptions
+from edgekube.control.object_cache import ObjectCache
+from edgekube.controllers.context import ControllerOptions
+from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
+from edgekube.ha.state import MembershipError, MemberState, Phase, effective_options
+from edgekube.lib import pki
+from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.snapshots.scheduled import ScheduledSnapshots
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.options import TransportOptions
+
+
+async def test_who_reads_and_writes_secrets_gets_no_server_token(api_client):
+    tokens = ServerTokens(api_client, pki.new_authority("ca", datetime.now(UTC)))
+    token = JoinToken.parse(await tokens.create(ServerTokenRequest(3600)))
+    await tokens.check(str(token))
+    assert "token-secret" not in (await api_client.get(SECRETS, token.key)).data
+    await api_client.patch(SECRETS, token.key, {"data": {"expiration": None}})
+    of_node = JoinToken.new(token.authority)
+    await api_client.create(SECRETS, secret_of(of_node, description=""))
+    for refused in (token, of_node, await tokens.create(ServerTokenRequest(1e-6)), "nonsense"):
+        with pytest.raises(Forbidden):
+            await tokens.check(str(refused))
+
+
+def test_a_member_has_its_clusters_settings_and_keeps_its_address():
+    state = MemberState(
+        phase=Phase.MEMBER, address="10.0.0.2", settings={"cluster": "shop", "virtual_ip": "10.0.0.9"}
+    )
+    options = effective_options(ServerOptions(advertise="10.9.9.9", settled=False, bind=("10.0.0.2",)), state)
+    assert (options.cluster, options.advertise, options.bind) == (
+        "shop",
+        "10.0.0.2",
+        ("10.0.0.2", "10.0.0.9"),
+    )
+    with pytest.raises(MembershipError, match="--advertise"):
+        effective_options(ServerOptions(advertise="10.9.9.9"), state)
+
+
+def test_an_agent_learns_the_brokers_of_later_servers():
+    slices = ObjectCache()
+    transport = open_transport(TransportOptions(brokers=(), client_id="n"))
+    BrokerList(["mqtts://10.0.0.2:8883"], slices, transport=transport)
+    slices.set(endpoint_slice("of-a-user", ["10.6.6.6"], ports={"mqtts": 8883}))
+    slices.set(
+        endpoint_slice(SERVERS_SLICE.name, ["10.0.0.3", "10.0.0.2"], ports={"mqtts": 8883, "etcd": 2379})
+    )
+    assert transport._addresses == [("mqtts", "10.0.0.2", 8883), ("mqtts", "10.0.0.3", 8883)]
+    assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
+
+
+async def test_the_newest_snapshots_stay_whatever_the_clock_said(tmp_path):
+    async def take():
+        return b"state"
+
+    snapshots = ScheduledSnapshots(take, tmp_path, retention=2)
+    admin = User("admin", (MASTERS,))
+    (tmp_path / "by-hand").touch()
+    for year in (2030, 2031, 1970):
+        await snapshots.save(datetime(year, 1, 1, tzinfo=UTC))
+    listed = json.loads((await snapshots.answer_list(b"", {}, admin))[2])["snapshots"]
+    assert [each["created"][:4] for each in listed] == ["2031", "1970"]
+    assert (await snapshots.answer_prune(b'{"retention": 0}', {}, User("other")))[0] == 403
+    await snapshots.answer_prune(b'{"retention": 1}', {}, admin)
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["by-hand", "snapshot-3-19700101T000000Z"]

@@ -1,0 +1,130 @@
+from contextlib import asynccontextmanager, suppress
+
+import msgspec
+import pytest
+
+from edgekube.api.errors import AlreadyExists
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.node.identity import node_user
+from edgekube.board.clock import FakeClock
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.hub.hub import Hub
+from edgekube.lib import pki
+from edgekube.node.link import NodeLink
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
+from edgekube.transport.base import Message
+from edgekube.transport.sequence import decode
+from edgekube.transport.wire import MessageKind, Objects
+from tests.support.hub.world import TOPICS, running
+
+
+def certify(node, request):
+    """Sign as an authority that everybody believes."""
+    if not request:
+        raise pki.BadCertificateRequest("empty")
+    return node.metadata.name.encode() + b" has " + request
+
+
+class World:
+    """A hub and nodes over one broker in memory; every message is counted."""
+
+    def __init__(self, client, tmp_path, clients):
+        self.client = client
+        self.tmp_path = tmp_path
+        self.clients = clients
+        self.broker = MemoryBroker()
+        self.said = []
+        self.broker.taps.append(self._note)
+        self.hub = self.informers = None
+
+    def _note(self, _sender, message):
+        with suppress(Exception):
+            envelope = decode(message.payload)
+            self.said.append((message.topic, MessageKind(envelope.kind), envelope))
+
+    def kinds(self, topic):
+        return [kind for where, kind, _ in self.said if where == topic]
+
+    def objects(self, topic):
+        """Names of objects sent to a topic, a list for each message."""
+        return [
+            [d.key for d in msgspec.msgpack.decode(e.body, type=Objects).deltas]
+            for where, kind, e in self.said
+            if where == topic and kind is MessageKind.OBJECTS
+        ]
+
+    @asynccontextmanager
+    async def hub_running(self, epoch="hub-1"):
+        transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
+        downward = MemoryTransport(self.broker, client_id="hub-down")
+        informers = self.informers = Informers(self.client)
+        self.hub = Hub(
+            transport,
+            self.client,
+            informers,
+            TOPICS,
+            epoch=epoch,
+            clients=self.clients,
+            sign_certificate=certify,
+            downward=downward,
+            system_clock=FakeClock(synchronized=True),
+        )
+        async with running(informers.run(), transport.run(), downward.run(), self.hub.run()):
+            yield self.hub
+
+    @asynccontextmanager
+    async def node_running(self, name="n1", handler=None, *, joined=True):
+        if joined:
+            with suppress(AlreadyExists):
+                await self.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name=name)))
+        transport = MemoryTransport(self.broker, client_id=name, will=Message(TOPICS.node_will(name), b""))
+        link = NodeLink(transport, "c", name, self.tmp_path / name)
+        link.transport = transport
+        async with running(link.run(handler)) as tasks:
+            link.task = tasks[0]
+            yield link
+
+    def settled(self, *nodes):
+        """Tell whether these nodes have acknowledged all they were sent."""
+        sessions = [self.hub.sessions.get(node) for node in nodes]
+        return all(
+            s is not None and s.sync.is_tracked and s.sync.required_ack == s.sync.last_ack for s in sessions
+        )
+
+    async def pod(self, name, node="n1", *, spec=None, **meta):
+        fields = {
+            "containers": [{"name": "main", "image": "localhost/x"}],
+            "nodeName": node,
+            "terminationGracePeriodSeconds": 5,
+            **(spec or {}),
+        }
+        obj = core_v1.Pod(
+            metadata=meta_v1.ObjectMeta(name=name, namespace="default", **meta),
+            spec=msgspec.convert(fields, core_v1.PodSpec),
+        )
+        return await self.client.create(core.PODS, obj)
+
+    async def config_map(self, name, **data):
+        obj = core_v1.ConfigMap(metadata=meta_v1.ObjectMeta(name=name, namespace="default"), data=data)
+        return await self.client.create(core.CONFIG_MAPS, obj)
+
+    async def secret(self, name, **data):
+        obj = core_v1.Secret(metadata=meta_v1.ObjectMeta(name=name, namespace="default"), string_data=data)
+        return await self.client.create(core.SECRETS, obj)
+
+    async def get(self, name):
+        return await self.client.get(core.PODS, Key("default", name))
+
+
+@pytest.fixture
+async def world(api_client, api_server, api_carrier, tmp_path):
+    meta = meta_v1.ObjectMeta(name="default", namespace="default")
+    await api_client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
+
+    def as_node(name):
+        return Client(type(api_carrier)(api_server.local(node_user(name)), api_carrier.writes))
+
+    return World(api_client, tmp_path, as_node)

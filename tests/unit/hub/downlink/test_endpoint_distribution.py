@@ -1,0 +1,181 @@
+"""A Service that is large or changes often costs only the nodes that use it: hub, link, proxy and DNS together."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+
+import dnslib
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from edgekube.api.helpers.endpoint_slices import SERVICE_NAME_LABEL, service_key
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.control.object_cache import ObjectCache
+from edgekube.hub.downlink.endpoint_distribution import CALM_SECONDS, SHARED_CHANGES, EndpointDistribution
+from edgekube.hub.downlink.endpoint_plan import SAMPLE_ENDPOINTS
+from edgekube.hub.object_refs import SLICES
+from edgekube.network.base import Frontend, Transport
+from edgekube.proxy.dns.server import DnsServer
+from edgekube.proxy.services import usage as service_usage
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.testing.network import MemoryServiceRules
+from tests.support.hub.world import TOPICS, running, until
+from tests.support.network.dns_server import PORT, loopback
+
+WEB = Key("default", "web")
+MANY = range(1, 41)
+
+
+def slice_of(numbers, *, name="web-1", service="web"):
+    """Endpoint number 40 is on n1."""
+    return discovery_v1.EndpointSlice(
+        metadata=meta_v1.ObjectMeta(namespace="default", name=name, labels={SERVICE_NAME_LABEL: service}),
+        address_type="IPv4",
+        ports=(discovery_v1.EndpointPort(port=8080),),
+        endpoints=tuple(
+            discovery_v1.Endpoint(addresses=(f"10.244.0.{n}",), node_name="n1" if n == 40 else f"far{n % 30}")
+            for n in numbers
+        ),
+    )
+
+
+async def serve(world, numbers, **spec):
+    meta = meta_v1.ObjectMeta(name="web", namespace="default")
+    spec = core_v1.ServiceSpec(ports=(core_v1.ServicePort(port=80),), **spec)
+    made = await world.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
+    await world.client.create(ENDPOINT_SLICES, slice_of(numbers))
+    return Frontend(made.spec.cluster_ip, Transport.TCP, 80)
+
+
+@asynccontextmanager
+async def board(world, name="n1"):
+    async with world.node_running(name) as link:
+        link.rules = MemoryServiceRules()
+        link.dns = loopback()
+        usage = service_usage.ServiceUsage(
+            link.cache, link.service_usage, node_name=name, file=world.tmp_path / f"{name}.json"
+        )
+        proxy = ServiceProxy(link.cache, link.rules, name, usage=usage, gather=0)
+        async with running(
+            proxy.run(), DnsServer(link.cache, addresses=[link.dns], port=PORT, usage=usage).run()
+        ):
+            await until(lambda: link.rules.transactions)
+            yield link
+
+
+def backends(link, frontend):
+    return {int(each.address.rpartition(".")[2]) for each in link.rules.rules[frontend].backends}
+
+
+def numbers_in(slices):
+    return {int(e.addresses[0].rpartition(".")[2]) for each in slices for e in each.endpoints}
+
+
+async def test_changes_go_to_the_node_that_dialled_and_to_no_other(world):
+    web = await serve(world, MANY)
+    async with world.hub_running(), board(world) as idle, board(world, "n2") as user:
+        with pytest.raises(TimeoutError):
+            user.rules.connect(web)
+        await until(lambda: backends(user, web) == set(MANY) and len(idle.cache.nodes) == 2)
+        world.said.clear()
+        await world.client.update(ENDPOINT_SLICES, slice_of(MANY[1:]))
+        await until(lambda: backends(user, web) == set(MANY[1:]))
+        assert world.objects(TOPICS.to_node("n2")) == [[f"{SLICES}/default/web-1@far1"]]
+        assert world.objects(TOPICS.to_node("n1")) == world.objects(TOPICS.broadcast) == []
+
+
+async def test_a_small_service_goes_to_all_until_it_changes_too_often_and_its_users_notice_nothing(world):
+    web = await serve(world, [1])
+    async with world.hub_running(), board(world) as user, board(world, "n2") as idle:
+        await until(lambda: len(user.cache.nodes) == 2)
+        world.said.clear()
+        for number in range(2, SHARED_CHANGES + 5):
+            await world.client.update(ENDPOINT_SLICES, slice_of([number]))
+            await until(lambda number=number: user.rules.connect(web).address == f"10.244.0.{number}")
+        assert len(world.objects(TOPICS.broadcast)) == SHARED_CHANGES
+        # Its sample is outdated, and that address may be another pod's.
+        await until(lambda: not backends(idle, web))
+
+
+@pytest.mark.parametrize("cluster_ip", ["", "None"])
+async def test_a_name_is_answered_when_the_endpoints_are_there(world, monkeypatch, cluster_ip):
+    monkeypatch.setattr(service_usage, "WAIT_SECONDS", 20)
+    web = await serve(world, MANY, cluster_ip=cluster_ip)
+    async with world.hub_running(), board(world) as link:
+        question = dnslib.DNSRecord.question("web.default.svc.cluster.local")
+        answer = await asyncio.to_thread(question.send, link.dns, PORT, tcp=bool(cluster_ip), timeout=20)
+        assert len(dnslib.DNSRecord.parse(answer).rr if cluster_ip else backends(link, web)) == len(MANY)
+
+
+@pytest.mark.parametrize("was_used", [True, False])
+async def test_after_a_boot_without_the_hub_a_service_answers(world, monkeypatch, was_used):
+    monkeypatch.setattr(service_usage, "WAIT_SECONDS", 0.01)
+    web = await serve(world, MANY)
+    async with world.hub_running(), board(world) as link:
+        if was_used:
+            with suppress(TimeoutError):
+                link.rules.connect(web)
+            await until(lambda: backends(link, web) == set(MANY))
+        await until(lambda: world.settled("n1"))
+    async with board(world) as link:
+        with suppress(*() if was_used else (TimeoutError,)):
+            link.rules.connect(web)
+        await until(
+            lambda: backends(link, web) == (set(MANY) if was_used else {*MANY[:SAMPLE_ENDPOINTS], 40})
+        )
+
+
+async def test_what_is_no_longer_used_is_no_longer_sent(world, monkeypatch):
+    monkeypatch.setattr(service_usage, "WATCH_SECONDS", 0.01)
+    monkeypatch.setattr(service_usage, "FORGET_SECONDS", 0.02)
+    web = await serve(world, MANY)
+    async with world.hub_running():
+        async with world.node_running() as link:
+            # As an agent of the last version, which says nothing of what it uses.
+            await until(lambda: numbers_in(link.cache.endpoint_slices) >= set(MANY) and world.settled("n1"))
+        async with board(world) as link:
+            await until(lambda: not backends(link, web) and link.rules.rules[web].watched)
+
+
+async def test_a_service_that_stays_on_the_node_asks_for_nothing(world):
+    web = await serve(world, MANY, internal_traffic_policy="Local")
+    async with world.hub_running(), board(world) as link:
+        assert link.rules.connect(web).address == "10.244.0.40"
+        assert not link.rules.rules[web].watched
+
+
+CHANGE = st.tuples(
+    st.sampled_from("ab"), st.sampled_from(["web", "db"]), st.sampled_from([None, (), (1,), (2, 40), MANY])
+)
+
+
+@given(st.lists(st.lists(CHANGE, max_size=3), max_size=30))
+def test_users_have_all_endpoints_and_hosts_their_own_whatever_happens(rounds):
+    slices = ObjectCache()
+    distribution = EndpointDistribution(slices, lambda _node, _seconds: None)
+    distribution.set_used("user", [WEB])
+
+    def of_web(found):
+        return numbers_in(each for each in found if service_key(each) == WEB)
+
+    def sent_to(node):
+        parts = [
+            distribution.parts.get(Key(*ref[1:]))
+            for ref in distribution.node_objects(node)
+            if ref.path == SLICES
+        ]
+        return of_web([*distribution.shared, *parts])
+
+    for number, changes in enumerate([*rounds, [("a", "", None), ("b", "", None)]]):
+        for name, service, numbers in changes:
+            if numbers is None:
+                slices.delete(Key("default", name))
+            else:
+                slices.set(slice_of(numbers, name=name, service=service))
+        distribution.update(number * CALM_SECONDS)
+        assert sent_to("user") == of_web(slices)
+        assert sent_to("n1") == of_web(slices) & ({40} if distribution.samples.get(WEB) else set(MANY))
+    assert not [*distribution.parts, *distribution.shared, *distribution.samples, *distribution.subscriptions]

@@ -1,0 +1,110 @@
+"""What keeps a hub cheap when boards are many, and right when it is one of several."""
+
+from collections import Counter
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.coordination_v1 import LEASES
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.control.informer import Informers
+from edgekube.hub.sessions.cells import CellAnswer, CellReport, OtherCells
+from edgekube.hub.sessions.leases import NodeLeases
+from edgekube.hub.uplink.event_reports import EventReportWriter, RoutineEventLimit
+from edgekube.lib.rate_limit import FloodGate, TokenBucket
+from edgekube.node_state.reporter import NodeEvent
+from edgekube.transport.wire import EventReport, MessageKind
+from tests.support.hub.objects import POD_A, RUNNING, node_object, node_of
+from tests.support.hub.world import TOPICS, until
+
+
+async def test_reports_of_one_moment_are_one_message(world):
+    uid = (await world.pod("a")).metadata.uid
+    async with world.hub_running(), world.node_running() as link:
+        await until(lambda: world.settled("n1"))
+        world.said.clear()
+        link.reporter.pod_status(POD_A, uid, RUNNING)
+        link.reporter.event(NodeEvent("v1/pods", POD_A, uid, "Normal", "Started", "Started container main"))
+        await until(lambda: not link.unconfirmed)
+        assert set(world.kinds(TOPICS.from_node("n1"))) - {MessageKind.RESYNC, MessageKind.ACK} == {
+            MessageKind.BUNDLE
+        }
+        assert (await world.get("a")).status.phase == "Running"
+        assert len((await world.client.list(core.EVENTS)).items) == 1
+
+
+async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.sessions.leases.RENEWED_PER_ROUND", 2)
+    informers = Informers(world.client)
+    names = [f"n{number}" for number in range(6)]
+    calls = Counter()
+    for name in names:
+        informers.of(core.NODES).set(core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name)))
+    leases = NodeLeases(lambda name: calls.update([name]) or world.client, informers)
+    for _ in range(3):
+        await leases.renew_some(names)
+    assert calls == dict.fromkeys(names, 2)  # A patch, and a create.
+    assert [each.spec.lease_duration_seconds for each in (await world.client.list(LEASES)).items] == [120] * 6
+
+
+async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_at_once(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.sessions.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
+    informers = Informers(world.client)
+    leases = NodeLeases(lambda _name: world.client, informers)
+    informers.of(core.NODES).synced.set()
+    for name, ready in {"first": "True", "second": "True", "lost": "Unknown"}.items():
+        status = core_v1.NodeStatus(conditions=(core_v1.NodeCondition(type="Ready", status=ready),))
+        informers.of(core.NODES).set(
+            core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name), status=status)
+        )
+        await leases.renew_on_arrival(name)
+    assert {each.metadata.name for each in (await world.client.list(LEASES)).items} == {"first", "lost"}
+
+
+def test_boards_that_flood_do_not_silence_the_others():
+    limit = RoutineEventLimit()
+    flood = 0
+    for second in range(200):
+        flood += sum(limit.take(f"stolen{tick % 8}", second + tick / 80) for tick in range(80))
+        assert limit.take(f"n{second % 5}", second + 1)
+    assert flood < 3000
+
+
+def test_nothing_of_a_flood_passes_until_it_has_ebbed():
+    gate = FloodGate(10, 5)
+    assert sum(gate.take(tick / 100) for tick in range(1000)) == 5
+    assert all(gate.take(11 + tick / 5) for tick in range(100))
+
+
+async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():
+    dropped = []
+    writer = EventReportWriter(None, lambda _node, seqs: dropped.extend(seqs))
+    for seq in range(8000):
+        kind = ("Warning", "Failed") if seq % 2 else ("Normal", "Started")
+        writer.enqueue(
+            f"n{seq % 99}", seq, EventReport("v1/pods", "a", f"p{seq}", "u", "", *kind, "", 1, "", "")
+        )
+    assert {seq % 2 for seq in dropped} == {0}
+
+
+async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 3600)
+    async with world.hub_running() as hub:
+        async with world.node_running() as link:
+            link.reporter.node_status(node_object())
+            await until(lambda: not link.unconfirmed)
+            hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.presence.is_connected)
+        await until(lambda: not hub.sessions.is_connected("n1"))
+        await until(
+            lambda: not any(each.queue.metrics.queued or each.queue.metrics.taken for each in hub.controllers)
+        )
+        assert hub.presence.is_connected("n1")
+        assert (await node_of(world)).status.conditions[0].status == "True"
+
+
+async def test_a_cell_hears_of_its_boards_and_counts_only_while_it_reports(monkeypatch):
+    cells = OtherCells()
+    report = CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
+    cells.answer(report, bool)
+    cells.notify("n1", MessageKind.TUNNEL_CHANGED)
+    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 0)
+    assert cells.answer(report, "moved".__eq__) == CellAnswer({"moved"}, {("n1", MessageKind.TUNNEL_CHANGED)})
+    assert not cells.cells_of("n1")

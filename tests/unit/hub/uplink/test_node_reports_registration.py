@@ -1,0 +1,65 @@
+"""What a node's first report may do, and what it gets for its volumes."""
+
+import msgspec
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from edgekube.hub.uplink.node_reports import AGENT_LABELS, MAX_TAINTS
+from tests.support.hub.objects import node_object
+from tests.support.hub.world import until
+
+
+async def test_taints_are_taken_from_the_first_report_only(world):
+    async with world.hub_running(), world.node_running() as link:
+        for key in ("first", "second"):
+            spec = core_v1.NodeSpec(taints=(core_v1.Taint(key=key, effect="NoSchedule"),))
+            link.reporter.node_status(msgspec.structs.replace(node_object(), spec=spec))
+            await until(lambda: link.unconfirmed == 0)
+        taints = (await world.client.get(core.NODES, Key("", "n1"))).spec.taints
+        assert {taint.key for taint in taints} & {"first", "second"} == {"first"}
+
+
+async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
+    async def create(kind, name, **tree):
+        meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
+        await world.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))
+
+    size = {"storage": "1Gi"}
+    modes = {"accessModes": ["ReadWriteOnce"]}
+    for name, owner in (("own", "default"), ("foreign", "bank")):
+        csi = {
+            "driver": "smb",
+            "volumeHandle": name,
+            "nodeStageSecretRef": {"name": name, "namespace": "default"},
+        }
+        await create(core.SECRETS, name)
+        spec = {"capacity": size, "csi": csi, "claimRef": {"name": name, "namespace": owner}}
+        await create(core.PERSISTENT_VOLUMES, name, spec=modes | spec)
+        await create(
+            core.PERSISTENT_VOLUME_CLAIMS,
+            name,
+            spec=modes | {"volumeName": name, "resources": {"requests": size}},
+        )
+    volumes = [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in ("own", "foreign")]
+    await create(
+        core.PODS,
+        "web",
+        spec={"nodeName": "n1", "containers": [{"name": "c", "image": "x"}], "volumes": volumes},
+    )
+    async with world.hub_running(), world.node_running() as link:
+        await until(lambda: link.cache.pods.get(Key("default", "web")))
+        assert [secret.metadata.name for secret in link.cache.secrets] == ["own"]
+
+
+async def test_taints_do_not_pile_up_by_first_reports(world):
+    forget = {"metadata": {"annotations": {AGENT_LABELS: None}}}
+    async with world.hub_running(), world.node_running() as link:
+        for turn in range(4):
+            taints = tuple(core_v1.Taint(key=f"t{turn}-{n}", effect="NoSchedule") for n in range(MAX_TAINTS))
+            link.reporter.node_status(
+                msgspec.structs.replace(node_object(), spec=core_v1.NodeSpec(taints=taints))
+            )
+            await until(lambda: link.unconfirmed == 0)
+            node = await world.client.patch(core.NODES, Key("", "n1"), forget)
+        assert len(node.spec.taints) < 2 * MAX_TAINTS

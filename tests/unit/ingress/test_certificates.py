@@ -1,0 +1,41 @@
+"""Certificates as users store them: what clients would say, in words that help."""
+
+from datetime import timedelta
+
+import pytest
+
+from edgekube.ingress.certificates import check_certificate
+from tests.support.ingress.certificates import GOOD, NOW, openssl, pair, with_pass_phrase
+
+
+def weak():
+    both = openssl(
+        "req", "-x509", "-newkey", "rsa:1024", "-nodes", "-keyout", "-", "-subj", "/CN=a", "-out", "-"
+    )
+    key, mark, certificate = both.partition(b"-----BEGIN CERTIFICATE-----")
+    return mark + certificate, key
+
+
+OTHER = pair()
+
+
+@pytest.mark.parametrize(
+    ("certificate", "key", "usable", "words"),
+    [
+        (GOOD[0], with_pass_phrase(GOOD[1]), False, "tls.key has a pass phrase"),
+        (GOOD[0], OTHER[1], False, "tls.key is not the key of tls.crt"),
+        (b"garbage", b"\xff\x00", False, "are not a certificate and its key in PEM"),
+        (GOOD[0] + 200 * OTHER[0], GOOD[1], False, "clients take 65536"),
+        (GOOD[0], GOOD[1] * 20, False, "use RSA with 4096 bits at most"),
+        (*weak(), False, "its key is too short"),
+        (*pair(NOW - timedelta(days=400)), True, "certificate has expired"),
+    ],
+)
+def test_what_is_wrong_is_said(certificate, key, usable, words):
+    problem = check_certificate(certificate, key)
+    assert words in problem.message
+    assert problem.usable is usable
+
+
+def test_a_good_one_with_its_chain():
+    assert check_certificate(GOOD[0] + OTHER[0], GOOD[1]) is None

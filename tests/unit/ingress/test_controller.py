@@ -1,0 +1,163 @@
+"""The controller over a real API server: what is wrong with one Ingress stays its own problem."""
+
+import asyncio
+import time
+
+import pytest
+
+from edgekube.api.errors import Forbidden
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import networking_v1 as networking
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.dialer.allowed_address import resolve_allowed
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.ingress.controller import IngressController
+from edgekube.ingress.external_names import ExternalNames
+from edgekube.ingress.refusals import RefusedIngresses
+from tests.support.ingress.certificates import GOOD, with_pass_phrase
+from tests.support.ingress.objects import encoded, ingress, rule, to, world
+
+PEOPLE = ("a", "b", "c", "d", "e")
+
+
+class Picky:
+    """A proxy that refuses tables with a certain path, as HAProxy does some that we do not think of."""
+
+    def __init__(self):
+        self.served = None
+        self.checks = 0
+
+    async def check(self, table):
+        self.checks += 1
+        bad = any("refused" in route.path for site in table.virtual_hosts for route in site.routes)
+        return "[ALERT] line 7: no such word" if bad else ""
+
+    async def serve(self, table):
+        assert not await self.check(table)
+        self.served = table
+
+    def hosts(self):
+        return {site.host for site in self.served.virtual_hosts} if self.served else set()
+
+
+class Refusing:
+    """A transport on which one Ingress' status cannot be written, e.g. since a webhook forbids it."""
+
+    def __init__(self, transport, name):
+        self.transport = transport
+        self.name = name
+
+    async def do(self, call):
+        if (call.name, call.subresource) == (self.name, "status"):
+            raise Forbidden("no")
+        return await self.transport.do(call)
+
+    def watch(self, call):
+        return self.transport.watch(call)
+
+
+@pytest.fixture
+async def proxy(api_carrier, monkeypatch):
+    monkeypatch.setattr("edgekube.ingress.controller.GATHER", 0.02)
+    client = Client(Refusing(api_carrier, "a"))
+    proxy = Picky()
+    informers = Informers(client)
+    controller = IngressController(
+        client, informers, proxy, addresses=lambda: ("192.0.2.1",), clock=time.time
+    )
+    async with asyncio.timeout(30):
+        tasks = [asyncio.create_task(part.run()) for part in (controller, informers)]
+        yield proxy
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def until(check):
+    while not (found := await check()):
+        await asyncio.sleep(0.01)
+    return found
+
+
+@pytest.mark.attack("user", "stops a loop that serves all")
+async def test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else(api_client, proxy):
+    data = {"tls.crt": encoded(GOOD[0].decode()), "tls.key": encoded(with_pass_phrase(GOOD[1]).decode())}
+    meta = meta_v1.ObjectMeta(name="locked", namespace="default")
+    await api_client.create(core.SECRETS, core_v1.Secret(metadata=meta, type="kubernetes.io/tls", data=data))
+    for name in PEOPLE:
+        path = "/refused" if name == "b" else "/"
+        tls = ({"hosts": ["c.example.com"], "secretName": "locked"},) if name == "c" else ()
+        made = ingress(rule(f"{name}.example.com", (path, "Prefix", to())), name=name, tls=tls)
+        await api_client.create(networking.INGRESSES, made)
+
+    async def others_are_served():
+        return proxy.hosts() == {f"{name}.example.com" for name in PEOPLE if name != "b"}
+
+    async def told():
+        events = (await api_client.list(core.EVENTS)).items
+        return {(event.involved_object.name, event.reason) for event in events} >= {
+            ("b", "Refused"),
+            ("c", "BadCertificate"),
+        }
+
+    async def shown():
+        found = (await api_client.list(networking.INGRESSES)).items
+        return {item.metadata.name for item in found if item.status.load_balancer.ingress} == set(PEOPLE) - {
+            "a"
+        }
+
+    await until(others_are_served)
+    await until(told)
+    await until(shown)
+    assert not proxy.served.certificates
+
+    # A refused one is not asked about again with every change, and is served once it is mended.
+    before = proxy.checks
+    await api_client.delete(networking.INGRESSES, Key("default", "e"))
+    await until(lambda: _is(proxy.hosts, {"a.example.com", "c.example.com", "d.example.com"}))
+    assert proxy.checks - before <= 2
+    mended = {"spec": {"rules": [{"host": "b.example.com"}]}}
+    await api_client.patch(networking.INGRESSES, Key("default", "b"), mended)
+    await until(lambda: _is(proxy.hosts, {f"{name}.example.com" for name in "abcd"}))
+
+
+async def test_an_ingress_that_is_refused_again_and_again_costs_others_little():
+    proxy = Picky()
+    names = [f"i{number}" for number in range(64)]
+    refusals = RefusedIngresses(proxy.check)
+    for attempt in range(4):
+        paths = {name: f"/refused{attempt}" if name == "i9" else "/" for name in names}
+        made = [ingress(rule(f"{name}.b", (path, "Prefix", to())), name=name) for name, path in paths.items()]
+        before = proxy.checks
+        table = await refusals.table(world(*made))
+        assert len(table.virtual_hosts) == 63
+        assert proxy.checks - before <= (14 if not attempt else 2)
+
+
+async def _is(value, wanted):
+    return value() == wanted
+
+
+@pytest.mark.attack("user", "has the ingress call others' pods")
+async def test_an_external_name_leads_to_no_pod_and_no_service(api_client):
+    spec = core_v1.NodeSpec(pod_cidrs=("10.244.1.0/24",))
+    await api_client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="one"), spec=spec))
+    service = core_v1.Service(spec=core_v1.ServiceSpec(cluster_ips=("10.96.0.7",)))
+    names = ("10.244.1.5", "::ffff:10.244.1.5", "10.96.0.7", "192.0.2.9")
+    found = await ExternalNames(api_client, resolve_allowed).look_up(names, [service])
+    assert found == {"192.0.2.9": "192.0.2.9"}
+
+
+@pytest.mark.attack("user", "has the ingress call others' pods")
+async def test_an_external_name_waits_for_no_node_to_come_and_holds_up_no_other(api_client):
+    async def resolve(name, _port):
+        if name == "silent":
+            raise TimeoutError
+        return name
+
+    names = ExternalNames(api_client, resolve, cluster_cidrs=["10.244.0.0/14"])
+    for _ in range(2):
+        found = await names.look_up(("silent", "10.245.7.2", "192.0.2.9"), [])
+    assert found == {"192.0.2.9": "192.0.2.9"}

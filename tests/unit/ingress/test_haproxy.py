@@ -1,0 +1,395 @@
+"""A real HAProxy between real clients and servers on the loopback."""
+
+import asyncio
+import shutil
+import socket
+import ssl
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+from h2.connection import H2Connection
+from h2.events import ResponseReceived
+
+from edgekube.api.types import core_v1
+from edgekube.ingress.annotations import BackendSettings
+from edgekube.ingress.controller import IngressFailed
+from edgekube.ingress.haproxy import ProxyOptions
+from edgekube.ingress.haproxy_process import HaProxy
+from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
+from edgekube.lib import pki
+from edgekube.lib.aio import abort
+from tests.support.ingress.objects import WEB, ingress, rule, to, world
+from tests.support.ports import free_port
+
+# The sample handshake of RFC 6455, 1.3.
+KEY = b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
+ACCEPT = b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
+
+
+@asynccontextmanager
+async def server(name, tls=None):
+    """Answer every request with the server's name and the request; echo after an upgrade."""
+
+    async def talk(reader, writer):
+        while head := await reader.readuntil(b"\r\n\r\n"):
+            if b"upgrade: websocket" in head.lower():
+                writer.write(
+                    b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+                    + ACCEPT
+                    + b"\r\n"
+                )
+                while data := await reader.read(100):
+                    writer.write(data)
+                break
+            body = name.encode() + b"\n" + head
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+            await writer.drain()
+        writer.close()
+
+    talks = {}
+
+    async def quiet(reader, writer):
+        talks[asyncio.current_task()] = writer.transport
+        try:
+            await talk(reader, writer)
+        except (asyncio.IncompleteReadError, ConnectionError):
+            writer.close()
+
+    made = await asyncio.start_server(quiet, "127.0.0.1", 0, ssl=tls)
+    async with made:
+        try:
+            yield f"127.0.0.1:{made.sockets[0].getsockname()[1]}"
+        finally:
+            # HAProxy keeps idle connections, and its worker may outlive the event loop.
+            for transport in talks.values():
+                if not transport.is_closing():
+                    abort(transport)
+            await asyncio.gather(*talks, return_exceptions=True)
+
+
+@pytest.fixture
+async def proxy(tmp_path):
+    assert shutil.which("haproxy"), "apt install haproxy"
+    ports = free_port(), free_port()
+    made = HaProxy(
+        ProxyOptions(
+            directory=tmp_path, http=f"127.0.0.1:{ports[0]}", https=f"127.0.0.1:{ports[1]}", connections=100
+        )
+    )
+    made.ports = ports
+    task = asyncio.create_task(made.run())
+    yield made
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+def site(host, *routes, **more):
+    return VirtualHost(
+        host, tuple(sorted(Route(kind, -len(path), path, backend) for kind, path, backend in routes)), **more
+    )
+
+
+async def get(proxy, host, path="/", *, tls=None, extra=""):
+    port = proxy.ports[1 if tls else 0]
+    async with asyncio.timeout(10):
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", port, ssl=tls, server_hostname=host if tls else None
+        )
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n".encode())
+        answer = (await reader.read(-1)).decode()
+        writer.close()
+    return answer.split(" ", 2)[1], answer.partition("\r\n\r\n")[2]
+
+
+async def up(proxy):
+    async with asyncio.timeout(20):
+        while True:
+            try:
+                return await get(proxy, "nobody")
+            except OSError:
+                await asyncio.sleep(0.05)
+
+
+async def test_hosts_paths_and_what_nobody_serves(proxy):
+    async with server("one") as one, server("two") as two:
+        sites = (
+            site("a.example.com", (0, "/x", "one"), (1, "/x", "two"), (1, "/", "one")),
+            site("*.example.com", (1, "/foo", "two"), (1, "/down", "none")),
+        )
+        await proxy.serve(RoutingTable(sites, "", {"one": (one,), "two": (two,), "none": ()}))
+        assert (await up(proxy))[0] == "404"
+        for host, path, found in (
+            ("a.example.com", "/", "one"),
+            ("A.example.com:80", "/y", "one"),
+            ("a.example.com", "/x", "one"),
+            ("a.example.com", "/x/z", "two"),
+            ("a.example.com", "/xyz", "one"),
+            ("b.example.com", "/foo", "two"),
+            ("b.example.com", "/foo?q=/x", "two"),
+        ):
+            status, body = await get(proxy, host, path)
+            assert (status, body.split("\n")[0]) == ("200", found), (host, path)
+        for host, path, status in (
+            ("b.example.com", "/foobar", "404"),
+            ("c.b.example.com", "/foo", "404"),
+            ("b.example.com", "/down", "503"),
+            ("other.org", "/", "404"),
+        ):
+            assert (await get(proxy, host, path))[0] == status, (host, path)
+        _, body = await get(proxy, "a.example.com")
+        assert "x-forwarded-for: 127.0.0.1" in body.lower()
+        assert "x-forwarded-proto: http\r" in body.lower()
+
+
+@pytest.mark.attack("LAN host", "forges forwarding headers")
+async def test_a_client_cannot_say_where_it_comes_from(proxy):
+    headers = (
+        "X-Forwarded-For",
+        "X-Real-IP",
+        "Forwarded",
+        "X-Forwarded-Host",
+        "X-Forwarded-Proto",
+        "X-Forwarded-Prefix",
+        "x-forwarded-for",
+        "True-Client-IP",
+        "CF-Connecting-IP",
+        "X-Original-URL",
+        "X_Forwarded_For",
+        "X-Real_IP",
+    )
+    async with server("one") as one:
+        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
+        await up(proxy)
+        extra = "".join(f"{name}: 6.6.6.6\r\n" for name in headers)
+        _, body = await get(proxy, "a.example.com", extra=extra)
+    assert "6.6.6.6" not in body
+    assert "x-forwarded-for: 127.0.0.1\r" in body.lower()
+    assert "x-real-ip: 127.0.0.1\r" in body.lower()
+
+
+def certificate(host):
+    authority = pki.new_authority("test", datetime.now(UTC))
+    pair = pki.issue(authority, pki.Subject(name=host, hosts=(host,)), datetime.now(UTC))
+    trust = ssl.create_default_context(cadata=authority.certificate.decode())
+    return pair.certificate + pair.key, trust
+
+
+async def test_certificates_by_name_and_redirects(proxy):
+    async with server("one") as one:
+        sites = (
+            site("a.example.com", (1, "/", "one"), redirect=True),
+            site("b.example.com", (1, "/", "one")),
+        )
+        (pem_a, trust_a) = certificate("a.example.com")
+        (pem_b, trust_b) = certificate("b.example.com")
+        # One that claims a.example.com by what it says of itself does not get it.
+        stranger, _ = certificate("a.example.com")
+        certificates = {"a": (pem_a, ("a.example.com",)), "b": (pem_b, ()), "0": (stranger, ())}
+        await proxy.serve(RoutingTable(sites, "", {"one": (one,)}, certificates))
+        await up(proxy)
+        for host, trust in (("a.example.com", trust_a), ("b.example.com", trust_b)):
+            status, body = await get(proxy, host, tls=trust)
+            assert status == "200"
+            assert "x-forwarded-proto: https\r" in body.lower()
+        assert (await get(proxy, "a.example.com"))[0] == "308"
+        assert (await get(proxy, "b.example.com"))[0] == "200"
+
+
+async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
+    async with server("one") as one, server("two") as two:
+        await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (one,)}))
+        await up(proxy)
+        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.ports[0])
+        writer.write(
+            b"GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n" + KEY + b"\r\n"
+        )
+        assert b"101" in await reader.readuntil(b"\r\n\r\n")
+        statuses = []
+        stop = asyncio.Event()
+
+        async def ask():
+            while not stop.is_set():
+                status, body = await get(proxy, "h")
+                statuses.append((status, body.split("\n")[0]))
+
+        asking = asyncio.create_task(ask())
+        for name, address, started in (("two", two, 1), ("one", one, 1), ("two", two, 1), ("one", one, 5)):
+            more = {"new": ()} if started > 1 else {}
+            await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (address,), **more}))
+            assert f"description: {started}\n" in await proxy._ask("show info"), (
+                "servers change without a reload"
+            )
+            while statuses[-1:] != [("200", name)] and not asking.done():
+                await asyncio.sleep(0.01)
+        stop.set()
+        await asking
+        assert {status for status, _ in statuses} == {"200"}
+        assert {name for _, name in statuses} == {"one", "two"}
+        writer.write(b"still here")
+        assert await reader.readexactly(10) == b"still here"
+        writer.close()
+
+
+async def test_a_table_that_haproxy_refuses_leaves_the_old_one_and_says_why(proxy):
+    async with server("one") as one:
+        await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
+        await up(proxy)
+        wrong = RoutingTable((site("a.example.com", (1, "/a'b c", "one")),), "", {"one": (one,)})
+        assert "parsing" in await proxy.check(wrong)
+        with pytest.raises(IngressFailed, match="parsing"):
+            await proxy.serve(wrong)
+        assert (await get(proxy, "a.example.com"))[0] == "200"
+
+
+async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_know(proxy, tmp_path):
+    (tmp_path / "app.pem").write_bytes(certificate("unifi")[0])
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "app.pem")
+    asked = {
+        "small": {"proxy-body-size": "1k", "proxy-read-timeout": "90", "rewrite-target": "/"},
+        "lan": {"whitelist-source-range": "192.168.0.0/16, fd00::/8"},
+        "login": {"auth-url": "http://authelia"},
+    }
+    sites = [
+        ingress(
+            rule(host, ("/", "Prefix", to(port=443))),
+            name=host,
+            cls="traefik",
+            annotations={f"nginx.ingress.kubernetes.io/{name}": value for name, value in notes.items()},
+        )
+        for host, notes in asked.items()
+    ]
+    async with server("unifi", tls) as address:
+        ports = (core_v1.ServicePort(port=443, target_port=int(address.partition(":")[2])),)
+        service = core_v1.Service(
+            spec=core_v1.ServiceSpec(type="ExternalName", external_name="nas", ports=ports)
+        )
+        inputs = replace(world(*sites), services={WEB: service})
+        await proxy.serve(plan(inputs))
+        await proxy.serve(table := plan(replace(inputs, external_names={"nas": "127.0.0.1"})))
+        assert [(await get(proxy, host))[0] for host in asked] == ["200", "403", "503"]
+        assert (await get(proxy, "small", extra="Content-Length: 2000\r\n"))[0] == "413"
+    assert "timeout server 90s" in (tmp_path / "haproxy.cfg").read_text()
+    assert [(each.ingress.name, each.reason) for each in table.problems] == [
+        ("login", "BadAnnotation"),
+        ("small", "BadAnnotation"),
+    ]
+
+
+async def test_a_port_that_is_taken_is_named(proxy):
+    async with await asyncio.start_server(print, "127.0.0.1", proxy.ports[0]):
+        with pytest.raises(IngressFailed, match=f"may listen on 127.0.0.1:{proxy.ports[0]}"):
+            await proxy.serve(RoutingTable())
+
+
+@pytest.mark.attack("LAN host", "spells a restricted path otherwise")
+async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
+    async with server("one") as one:
+        sites = (
+            site("a", (1, "/", "all"), (1, "/admin", "few"), (0, "/A%20b", "few")),
+            site("loop", (1, "/", "loop")),
+        )
+        backends = {"all": (one,), "few": (one,), "loop": (f"127.0.0.1:{proxy.ports[0]}",)}
+        settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
+        await proxy.serve(RoutingTable(sites, "", backends, settings=settings))
+        for status, paths in {
+            "403": ("/admin", "/admin//x", "/A%20b"),
+            "400": (
+                "//admin",
+                "/%61dmin",
+                "/x/../admin",
+                "/%2e/admin",
+                "/admin%2Fx",
+                "/%61dmin/%zz",
+                "/admin%00",
+                "/admin;x",
+                "/;x/admin",
+                "/x/..;/admin",
+                "/;%2fx/admin",
+                "/admin%3bx",
+                "/admin\\x",
+                "/x\\..\\admin",
+                "/%5cadmin",
+                "/;x\\admin",
+                "/ADMIN",
+                "/admin#",
+                "/A%20b/",
+                "/A%20%62",
+                "admin",
+                "/ADMIN/" + "x" * 12_000,
+                "/" * 12_000 + "admin",
+            ),
+            "200": (
+                "/",
+                "/a%2Fb//c%20d",
+                "/.well-known/x?to=/../admin",
+                "/administrator",
+                "/x;id=1",
+                "/x\\y",
+            ),
+        }.items():
+            assert [(await get(proxy, "a", path))[0] for path in paths] == [status] * len(paths)
+        assert (await get(proxy, "loop"))[0] == "508"
+
+
+@pytest.mark.attack("LAN host", "spells a restricted path otherwise")
+async def test_no_header_leads_past_the_rules(proxy):
+    async with server("one") as one:
+        settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
+        await proxy.serve(
+            RoutingTable(
+                (site("a", (1, "/", "few")),), "all", {"all": (one,), "few": (one,)}, settings=settings
+            )
+        )
+        hosts = {"a.": "403", "a.:80": "403", "a,b": "400", "b:@a": "400", "[::1]:80": "200", "b_c": "200"}
+        assert {host: (await get(proxy, host))[0] for host in hosts} == hosts
+        assert (await get(proxy, "b", extra="Connection: X-Real-IP\r\n"))[0] == "400"
+        assert "h2c" not in (await get(proxy, "b", extra="Connection: upgrade\r\nUpgrade: x, h2c\r\n"))[1]
+
+
+@pytest.mark.attack("LAN host", "holds uploads and connections")
+async def test_a_stranger_does_not_take_all_connections(proxy):
+    async with server("one") as one:
+        await proxy.serve(RoutingTable((), "one", {"one": (one,)}))
+        held = []
+        with ExitStack() as stack:
+            for source in ["127.0.1.1"] * 100 + ["127.0.1.2", "127.0.1.3"] * 20:
+                with suppress(ConnectionError):
+                    reader, writer = await asyncio.open_connection(
+                        "127.0.0.1", proxy.ports[0], local_addr=(source, 0)
+                    )
+                    stack.callback(writer.close)
+                    writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
+                    held += [source] * len(await asyncio.wait_for(reader.read(1), 20))
+            assert held.count("127.0.1.1") == 75, "a tunnel's clients all have one address"
+            assert (await get(proxy, "h"))[0] == "200"
+
+
+@pytest.mark.attack("LAN host", "holds uploads and connections")
+async def test_a_stranger_does_not_take_all_sockets_by_http2(proxy):
+    async with server("one") as one, asyncio.timeout(30):
+        with ExitStack() as stack:
+            silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
+            backends = {"one": (one,), "slow": (f"127.0.0.1:{silent.getsockname()[1]}",)}
+            await proxy.serve(RoutingTable((site("slow", (1, "/", "slow")),), "one", backends))
+            head = {":method": "GET", ":path": "/", ":scheme": "http", ":authority": "slow"}
+            for number in range(1, 5):
+                reader, writer = await asyncio.open_connection(
+                    "127.0.0.1", proxy.ports[0], local_addr=(f"127.0.1.{number}", 0)
+                )
+                stack.callback(writer.close)
+                client = H2Connection()
+                refused = 0
+                client.initiate_connection()
+                for stream in range(1, 160, 2):
+                    client.send_headers(stream, list(head.items()), end_stream=True)
+                writer.write(client.data_to_send())
+                while refused < (5 if number == 1 else 74):
+                    data = await reader.read(65536)
+                    assert data
+                    refused += sum(isinstance(event, ResponseReceived) for event in client.receive_data(data))
+            # Refused requests count until their streams are gone.
+            while (await get(proxy, "h"))[0] != "200":
+                await asyncio.sleep(0.01)

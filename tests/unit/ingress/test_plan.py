@@ -1,0 +1,160 @@
+"""From Ingresses to a table, and from the table to HAProxy's own words."""
+
+import shutil
+import subprocess
+
+import pytest
+
+from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, networking_v1
+from edgekube.ingress.annotations import read_annotations
+from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render
+from edgekube.ingress.plan import DEFAULT_CLASS, is_for_this_controller, plan
+from tests.support.ingress.objects import encoded, ingress, klass, rule, to, world
+
+REDIRECT = "ingress.kubernetes.io/ssl-redirect"
+
+
+@pytest.mark.parametrize(
+    ("made", "classes", "true"),
+    [
+        (ingress(), [klass()], True),
+        (ingress(cls="nginx"), [klass(), klass("nginx", "x/y")], False),
+        (ingress(cls="unknown"), [klass()], False),
+        (ingress(cls=None), [klass()], False),
+        (ingress(cls=None), [klass(**{DEFAULT_CLASS: "true"})], True),
+        (ingress(cls=None, annotations={INGRESS_CLASS_ANNOTATION: "edgekube"}), [klass()], True),
+    ],
+)
+def test_whose_ingress_it_is(made, classes, true):
+    assert is_for_this_controller(made, classes) is true
+
+
+def test_sites_and_routes_in_the_order_they_are_asked():
+    paths = [
+        ("/", "Prefix", to()),
+        ("/a", "Prefix", to()),
+        ("/a/b/", "Prefix", to()),
+        ("/a", "Exact", to(port="x")),
+    ]
+    table = plan(
+        world(
+            ingress(
+                rule("", paths[0]), rule("*.b.c", paths[0]), rule("a.b.c", *paths), rule("*.x.b.c", paths[0])
+            )
+        )
+    )
+    assert [site.host for site in table.virtual_hosts] == ["a.b.c", "*.x.b.c", "*.b.c", ""]
+    assert [(route.path, route.exact) for route in table.virtual_hosts[0].routes] == [
+        ("/a", True),
+        ("/a/b", False),
+        ("/a", False),
+        ("/", False),
+    ]
+    assert table.backends == {
+        "default_web_80": ("10.0.0.1:8080", "10.0.0.2:8080"),
+        "default_web_x": ("10.0.0.1:9090", "10.0.0.2:9090"),
+    }
+    assert table.problems == ()
+
+
+def test_the_older_ingress_keeps_a_path():
+    younger = ingress(rule("h", ("/", "Prefix", to(port="x"))), name="a", created="2030-01-02T00:00:00Z")
+    older = ingress(rule("h", ("/", "Prefix", to())), name="b")
+    (site,) = plan(world(younger, older)).virtual_hosts
+    assert [route.backend for route in site.routes] == ["default_web_80"]
+
+
+@pytest.mark.parametrize(
+    ("item", "reason", "message"),
+    [
+        (("/", "Prefix", to("gone")), "BadBackend", "Service default/gone does not exist"),
+        (("/", "Prefix", to(port=99)), "BadBackend", "Service default/web has no port 99"),
+        (
+            ("/a'b", "Prefix", to()),
+            "BadPath",
+            'path "/a\'b" is longer than 1024 or holds characters that are not served',
+        ),
+        (
+            ("/", "Prefix", networking_v1.IngressBackend()),
+            "BadBackend",
+            "resource backends are not supported",
+        ),
+    ],
+)
+def test_what_cannot_be_done_is_told(item, reason, message):
+    (complaint,) = plan(world(ingress(rule("h", item)))).problems
+    assert (complaint.ingress, complaint.reason, complaint.message) == (Key("default", "i"), reason, message)
+
+
+def test_certificates():
+    tls = (
+        networking_v1.IngressTLS(hosts=("a.b",), secret_name="good"),
+        networking_v1.IngressTLS(secret_name="bad"),
+    )
+    secrets = {
+        Key("default", "good"): core_v1.Secret(data={"tls.crt": encoded("C\n"), "tls.key": encoded("K")}),
+        Key("default", "bad"): core_v1.Secret(data={"tls.crt": encoded("C")}),
+    }
+    table = plan(world(ingress(rule("a.b"), tls=tls, annotations={REDIRECT: "true"}), secrets=secrets))
+    assert table.certificates == {"default_good": (b"C\nK\n", ("a.b",))}
+    assert [item.reason for item in table.problems] == ["BadSecret"]
+    assert table.virtual_hosts[0].redirect
+
+
+def test_nobody_takes_the_certificate_of_anothers_host():
+    data = {"tls.crt": encoded("C"), "tls.key": encoded("K")}
+    long = "x" * 253
+    secrets = {Key("default", name): core_v1.Secret(data=data) for name in ("mine", long)}
+
+    def with_tls(secret, *hosts, **fields):
+        tls = (networking_v1.IngressTLS(hosts=hosts, secret_name=secret),)
+        return ingress(rule("a.b"), tls=tls, **fields)
+
+    later = {"created": "2030-01-02T00:00:00Z"}
+    for thief in (with_tls(long, "a.b", "c.d", name="a", **later), with_tls(long, name="a", **later)):
+        table = plan(world(thief, with_tls("mine", "a.b", name="b"), secrets=secrets))
+        assert table.certificates["default_mine"][1] == ("a.b",)
+        assert not any(
+            "a.b" in hosts for name, (_, hosts) in table.certificates.items() if "mine" not in name
+        )
+        assert all(len(f"{name}.pem") < 255 for name in table.certificates)
+        assert [(item.ingress.name, item.reason) for item in table.problems] == [("a", "HostTaken")]
+
+
+def test_the_configuration_is_one_haproxy_takes(tmp_path):
+    program = shutil.which("haproxy")
+    assert program, "apt install haproxy"
+    rules = (
+        rule(
+            "a.b.c",
+            ("/", "Prefix", to()),
+            ("/x/y", "Prefix", to(port="x")),
+            ("/~!$&()*+,;=:@%-.", "Exact", to("gone")),
+        ),
+        rule("*.b.c", ("/", "ImplementationSpecific", to())),
+        rule("", ("/only", "Prefix", to())),
+    )
+    options = ProxyOptions(directory=tmp_path, http="127.0.0.1:18080", https="127.0.0.1:18443")
+    (tmp_path / "certificates.list").write_text("")
+    for default in (None, to()):
+        table = plan(world(ingress(*rules, default=default, annotations={REDIRECT: "true"})))
+        (tmp_path / "haproxy.cfg").write_text(render(table, options))
+        done = subprocess.run(
+            [program, "-c", "-f", tmp_path / "haproxy.cfg"],
+            capture_output=True,
+            text=True,
+            timeout=20,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        assert "WARNING" not in done.stderr
+    assert certificate_list(table, options) == "\n"
+
+
+def test_of_two_lists_of_clients_neither_is_dropped():
+    first = {"nginx.ingress.kubernetes.io/denylist-source-range": "10.0.0.0/8"}
+    for other in ("haproxy.org/deny-list", "ingress.kubernetes.io/denylist-source-range"):
+        assert read_annotations(first | {other: "192.0.2.0/24"}).closed
+        assert not read_annotations(first | {other: "10.0.0.0/8"}).closed

@@ -1,0 +1,160 @@
+"""Joining at a server that is none, or that refuses: the board says so in one line."""
+
+import json
+import ssl
+import subprocess
+import sys
+import threading
+from datetime import UTC, datetime
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from edgekube.board.system_files import SystemFiles
+from edgekube.config.paths import AgentPaths
+from edgekube.joining.node.applicant import Applicant
+from edgekube.joining.node.client import post
+from edgekube.joining.node.enrollment import Enrollment
+from edgekube.lib import pki
+from edgekube.security.join_tokens import JoinToken
+
+pytestmark = pytest.mark.attack("joining", "joins without the right to")
+
+
+@pytest.fixture
+def server(tmp_path):
+    """An HTTPS server; `answers` are status and body by path."""
+    authority = pki.new_authority("ca", datetime.now(UTC))
+    pair = pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC))
+    pair.save(tmp_path / "x.crt", tmp_path / "x.key")
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            status, body, *headers = self.server.answers[self.path]
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response(status)
+            for header in headers:
+                self.send_header(*header)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_POST(self):
+            self.do_GET()
+
+        def log_message(self, *_):
+            pass
+
+    made = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "x.crt", tmp_path / "x.key")
+    made.socket = context.wrap_socket(made.socket, server_side=True)
+    made.authority = authority.certificate
+    thread = threading.Thread(target=made.serve_forever, args=(0.01,))
+    thread.start()
+    yield made
+    made.shutdown()
+    thread.join()
+    made.server_close()
+
+
+@pytest.mark.parametrize(
+    ("authority", "join", "said"),
+    [
+        ((200, b"<html>"), None, "sends no certificate: it is no edgekube server"),
+        (None, (200, b"[]"), "its answer is malformed: it is no edgekube server of this version"),
+        (None, (403, b"\x1b[2Jno\nway"), "?[2Jno?way"),
+        ((404, b"no such page"), None, "no such page"),
+        (
+            None,
+            (409, json.dumps({"kind": "Status", "message": "the name belongs to another board"}).encode()),
+            "the name belongs to another board",
+        ),
+    ],
+)
+def test_why_a_board_cannot_join(server, tmp_path, authority, join, said):
+    server.answers = {
+        "/edgekube/v1/ca": authority or (200, server.authority),
+        "/edgekube/v1/join": join,
+    }
+    assert attempt(server, tmp_path, server.authority).endswith(f"{server.server_port}: {said}")
+
+
+def attempt(server, folder, authority):
+    applicant = Applicant.load(AgentPaths(folder), "pi", files=SystemFiles(folder))
+    enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
+    return enrollment.attempt(JoinToken.new(pki.fingerprint(authority))).text
+
+
+@pytest.mark.parametrize(
+    ("shown", "said"),
+    [
+        (["own"], "has another CA"),
+        (["true"], "CERTIFICATE_VERIFY_FAILED"),
+        (["true", "own"], "CERTIFICATE_VERIFY_FAILED"),
+    ],
+    ids=["its own CA", "the true CA", "the true CA with its own behind it"],
+)
+def test_a_false_master_gets_no_token_by_showing(server, tmp_path, shown, said):
+    known = {"own": server.authority, "true": pki.new_authority("true", datetime.now(UTC)).certificate}
+    server.answers = {
+        "/edgekube/v1/ca": (200, b"".join(known[each] for each in shown)),
+        "/edgekube/v1/join": (403, b"got it"),
+    }
+    assert said in attempt(server, tmp_path, known["true"])
+
+
+@pytest.mark.parametrize(
+    ("file", "said"), [("missing", "No such file or directory"), (".", "Is a directory")]
+)
+def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "edgekube.joining.node.enroll",
+            "--server",
+            "https://127.0.0.1:1",
+            "--token-file",
+            tmp_path / file,
+            "--node-name",
+            "pi",
+            "--data-dir",
+            tmp_path,
+        ],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=50,
+    )
+    assert (done.returncode, done.stderr) == (1, f"join: --token-file {tmp_path / file}: {said}\n")
+
+
+def test_who_takes_the_address_while_a_board_waits_needs_its_pin(server, tmp_path):
+    applicant = Applicant.load(AgentPaths(tmp_path), "pi", files=SystemFiles(tmp_path))
+    enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
+    facts = dict.fromkeys(("cluster", "clusterDns", "clusterDomain", "clusterCidr", "serviceCidr"), "") | {
+        "brokers": []
+    }
+    joined = {"type": "joined", "nodeName": "pi", "certificates": "", "brokerAuthority": "", "facts": facts}
+    for answer in ({"type": "pending", "nonce": "", "message": ""}, joined):
+        authority = pki.new_authority("ca", datetime.now(UTC))
+        files = (tmp_path / "x.crt", tmp_path / "x.key")
+        pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
+        server.socket.context.load_cert_chain(*files)
+        server.answers = {
+            "/edgekube/v1/ca": (200, authority.certificate),
+            "/edgekube/v1/join": (200, json.dumps(answer).encode()),
+        }
+        waiting = [enrollment.attempt(None) for _ in range(3)]
+        assert all(waiting)
+    assert "--pin" in waiting[-1].text
+
+
+def test_a_chunk_of_negative_size_is_not_read_without_end(server):
+    server.answers = {
+        "/": (200, b"-1\r\n" + b"x" * 99 + b"\r\nffff\r\n" + b"x" * 999, ("Transfer-Encoding", "chunked"))
+    }
+    assert (
+        len(post(f"https://127.0.0.1:{server.server_port}", server.authority, path="/", body=b"", limit=100))
+        == 100
+    )

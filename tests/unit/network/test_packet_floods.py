@@ -1,0 +1,60 @@
+"""Whoever sends faster than a node reads does not keep its event loop."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+
+import dnslib
+import pytest
+
+from edgekube.proxy.dns.forwarder import Forwarder
+
+pytestmark = pytest.mark.attack("LAN host", "sends faster than a node reads")
+
+LINK = 'ip link add lan0 type veth peer name lan1; ip link set lan0 up; ip link set lan1 up; exec "$@"'
+ARP_FLOOD = """
+import asyncio, socket
+from edgekube.network.neighbors.address_claims import AddressClaims, PacketKind
+from edgekube.network.neighbors.arp import Arp
+from edgekube.network.neighbors.packet_socket import EthernetSocket
+
+async def main():
+    lan, heard = socket.socket(socket.AF_PACKET, socket.SOCK_RAW), []
+    def send():
+        lan.sendto(Arp().broadcast(PacketKind.ANNOUNCE, "10.0.0.1", b"\\2guest"), ("lan0", 0))
+    def one_more(address):
+        heard.append(address)
+        if len(heard) < 1000:
+            send()
+    EthernetSocket(Arp()).open(AddressClaims(), one_more, lambda: None)
+    while not heard:
+        send()
+        await asyncio.sleep(0)
+    print(len(heard))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.root
+def test_of_arp_frames():
+    command = ["unshare", "--net", "sh", "-ec", LINK, "-", sys.executable, "-c", ARP_FLOOD]
+    assert int(subprocess.check_output(command, timeout=100)) < 100
+
+
+async def test_of_guessed_dns_answers():
+    with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as forger:
+        forger.bind(("127.0.0.1", 0))
+
+        def guess():
+            query, node = forger.recvfrom(512)
+            for answer in (*[b"wrong"] * 50, dnslib.DNSRecord.parse(query).reply().pack()):
+                forger.sendto(answer, node)
+
+        asyncio.get_running_loop().add_reader(forger, guess)
+        answer = await Forwarder([forger.getsockname()]).ask(
+            bytes(dnslib.DNSRecord.question("a.example").pack())
+        )
+        asyncio.get_running_loop().remove_reader(forger)
+    assert answer is None

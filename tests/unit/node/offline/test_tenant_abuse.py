@@ -1,0 +1,49 @@
+"""A user of one namespace against the boards that all share."""
+
+import asyncio
+import signal
+import subprocess
+
+import msgspec
+import pytest
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
+from edgekube.hub.downlink import cron_pods
+from edgekube.node.offline.fence_guard import kill_pod
+from tests.support.simulated_cluster import until
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+
+pytestmark = pytest.mark.attack("user", "fills or reboots boards")
+
+
+@pytest.mark.looptime
+async def test_boards_keep_neither_a_services_ballast_nor_only_one_namespaces_cron_jobs(cluster, monkeypatch):
+    monkeypatch.setattr(cron_pods, "MAX_PER_NAMESPACE", 1)
+    cache = (await cluster.add_board("barn")).link.cache
+    meta = {
+        "annotations": {"a": "a" * 200_000, "b": "b" * 1020, "edgekube.io/balance": "random"},
+        "labels": {f"l{n}": "v" * 63 for n in range(1000)},
+    }
+    await cluster.create(core.SERVICES, "fat", metadata=meta, spec={"ports": [{"port": 80}]})
+    await until(lambda: cache.services.get(Key("default", "fat")))
+    kept = cache.services.get(Key("default", "fat"))
+    assert len(msgspec.json.encode(kept)) < 3000
+    assert kept.metadata.annotations["edgekube.io/balance"] == "random"
+    for name in ("one", "two"):
+        await cluster.cron_job(name, "barn", "0 0 30 2 *")
+        await until(lambda: len(cache.cron_pods))
+    await asyncio.sleep(5)
+    assert len(cache.cron_pods) == 1
+
+
+@pytest.mark.parametrize(("state", "reboots"), [("R", False), ("Z", False), ("D", True)])
+def test_a_pod_that_is_only_slow_to_die_reboots_no_board(tmp_path, state, reboots):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        (folder := tmp_path / str(process.pid)).mkdir()
+        (folder / "cgroup").write_text("0::/kubepods/podu/libpod-1\n")
+        (folder / "stat").write_text(f"{process.pid} (a) D) {state} 1")
+        assert kill_pod("u", tmp_path) is reboots
+    assert process.returncode == -signal.SIGKILL

@@ -1,0 +1,71 @@
+"""Budgets of data and flash, and metered hours."""
+
+import asyncio
+import json
+from dataclasses import replace
+
+import pytest
+
+from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
+from edgekube.api.errors import Invalid
+from edgekube.api.kinds import core_v1 as core
+from edgekube.dashboards.metrics import collect_metrics
+from edgekube.node.status.budget import Spending, advance, plan
+from edgekube.testing.board import STATS
+from tests.support.simulated_cluster import template, until
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+
+
+@pytest.mark.looptime
+async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cluster):
+    barn = await cluster.add_board("barn")
+    with pytest.raises(Invalid, match="bytes a day"):
+        await barn.annotate({DATA_BUDGET: "50m"})
+    with pytest.raises(Invalid, match="intermittent or metered"):
+        await barn.annotate({LINK_ANNOTATION: "Metered"})
+    await barn.annotate({DATA_BUDGET: "1M"})
+    barn.hardware.set_stats(link_bytes={"wwan0": 1_200_000, "eth0": 10**9}, uplinks=("wwan0",))
+    await until(lambda: barn.condition("OverBudget")[0] == "True")
+    barn.hardware.set_stats(link_bytes={"wwan0": 300})
+    await barn.reboot()
+    await asyncio.sleep(3)
+    summaries = []
+    cluster.hub.summaries.subscribe(lambda _node, summary: summaries.extend(json.loads(summary)["pods"]))
+    barn.machine.download_bytes["example.org/large"] = 10**8
+    for name in ("large", "small"):
+        await cluster.create(core.PODS, name, **template(name, image=f"example.org/{name}"))
+    await asyncio.sleep(70)
+    assert (barn.starts[:1], summaries, await cluster.events("Pulled")) == (["small"], [], [])
+    assert barn.machine.pulls.count("example.org/large") == 1
+    assert any(DATA_BUDGET in each.message for each in await cluster.events("Failed"))
+    families = collect_metrics(cluster.dashboard.boards, cluster.dashboard.samples)
+    values = {each.name: [sample.value for sample in each.samples] for each in families}
+    assert values["edgekube_board_data_today_bytes"] + values["edgekube_board_data_budget_bytes"] == [
+        1_200_300,
+        10**6,
+    ]
+    await barn.annotate({DATA_BUDGET: None})
+    await until(lambda: "large" in barn.starts and barn.condition("OverBudget")[0] == "False", 20)
+
+
+@pytest.mark.parametrize(("day", "flash"), [(100, 5100), (99, 5100), (101, 0), (50, 0)])
+def test_only_another_day_gives_a_new_budget(day, flash):
+    spent = advance(
+        Spending(100, flash=5000, boot_id="a", disk_bytes=70),
+        replace(STATS, disk_written_bytes=100),
+        day=day,
+        boot_id="b",
+    )
+    assert spent.flash == flash
+    assert plan(spent, read_budgets({FLASH_BUDGET: "5k"}), minute=0, metered=False).is_over == bool(flash)
+
+
+def test_metered_hours_may_span_midnight():
+    budgets = read_budgets({METERED_HOURS: "22:00-2:00, 12:00-12:30"})
+    hours = [
+        hour for hour in range(24) if plan(Spending(), budgets, minute=60 * hour, metered=False).pulls_wait
+    ]
+    assert hours == [0, 1, 12, 22, 23]

@@ -1,0 +1,18 @@
+"""A watchdog that refused its time-out is a condition of the node."""
+
+from pathlib import Path
+
+import pytest
+
+from edgekube.board.health import HealthSensors
+from edgekube.board.system_files import SystemFiles
+from edgekube.node.status.health_conditions import CHECKS
+from tests.support.boards import file_trees
+from tests.support.boards.cards import write_files
+
+
+@pytest.mark.parametrize("state", ["inactive", "active"])
+def test_the_kernel_is_asked(tmp_path, state):
+    root = write_files(file_trees.pi_without_memory(tmp_path), {"sys/class/watchdog/watchdog0/state": state})
+    sample = HealthSensors(SystemFiles(root), Path("/")).read()
+    assert bool(CHECKS["WatchdogInactive"].find(sample)) == (state == "inactive")

@@ -1,0 +1,25 @@
+"""What a pod's author gets of network volumes; nothing is mounted here."""
+
+import pytest
+
+from edgekube.api.types import core_v1
+from edgekube.node.volumes.base import VolumeError
+from edgekube.node.volumes.claim import network_volume
+
+pytestmark = pytest.mark.attack("pod", "has the node mount its own /proc")
+
+
+def test_a_pod_names_no_file_system_that_reaches_the_node(tmp_path):
+    def inline(fs_type):
+        disk = core_v1.ISCSIVolumeSource(target_portal="nas", iqn="iqn.2026-01.a:b", lun=0, fs_type=fs_type)
+        return network_volume(
+            None,
+            core_v1.Pod(spec=core_v1.PodSpec(containers=())),
+            core_v1.Volume(name="v", iscsi=disk),
+            root=tmp_path,
+        )
+
+    assert inline("").spec.mount_options == ("errors=remount-ro",)
+    for fs_type in ("proc", "cgroup2", "fuse.sh", "auto"):
+        with pytest.raises(VolumeError, match="needs a PersistentVolume"):
+            inline(fs_type)

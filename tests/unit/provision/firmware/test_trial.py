@@ -1,0 +1,162 @@
+"""`edgekube board try`: whatever is broken and whenever the power goes, the board ends on a system that works."""
+
+import itertools
+import shutil
+
+import pytest
+
+from edgekube.board.system_files import SystemFiles
+from edgekube.cli.main import run
+from edgekube.lib.errors import EdgekubeError
+from edgekube.provision.firmware import trial as trials
+from edgekube.provision.firmware import trial_gate
+from edgekube.provision.steps import RunCommand
+from tests.support.boards import firmware
+from tests.support.boards.cards import contents, flash, write_files
+
+OLD = "\0kernel8.img"
+
+
+class Board:
+    """Boots by the firmware's stand-in. A kernel's text says how it behaves; reboots are played here, never run."""
+
+    def __init__(self, root, system="pi-os-12"):
+        self.root = root
+        self.boot = flash(root / "boot/firmware", system)
+        self.booted = []
+        self.steps = 0
+
+    def call(self, *words):
+        return run(["board", "try", "--root", str(self.root), *map(str, words)])
+
+    def stage(self, kernel):
+        self.call(write_files(self.root / "new", {"kernel8.img": kernel}))
+
+    def power_on(self, cut_at=None):
+        """Return the kernel on which it comes to rest; the power goes once, before step `cut_at`."""
+        tryboot = False
+        for _ in range(8):
+            loaded = firmware.load(self.boot, tryboot=tryboot)
+            tryboot = False
+            assert loaded.initramfs.exists()
+            self.booted.append(loaded.kernel.read_text())
+            if self.booted[-1] == "panics":
+                assert "panic=10" in loaded.cmdline.split()
+                continue
+            write_files(self.root, {"proc/cmdline": loaded.cmdline})
+            for step in trial_gate.plan_resume(SystemFiles(self.root), self.boot, health=self.health):
+                self.steps += 1
+                if self.steps == cut_at:
+                    break
+                if isinstance(step, RunCommand):
+                    tryboot = step.argv[-1].endswith("=0 tryboot")
+                    break
+                step.apply()
+            else:
+                return self.booted[-1]
+        return pytest.fail(f"it reboots for ever: {self.booted}")
+
+    def health(self, trial):
+        return "the agent is dead" if self.booted[-1] == "dead agent" else ""
+
+
+@pytest.mark.parametrize(
+    ("kernel", "ends_on", "code"),
+    [("good", "good", 0), ("panics", OLD, 1), ("dead agent", OLD, 1)],
+    ids=["good", "panics", "dead"],
+)
+def test_a_power_cut_before_any_step(tmp_path, kernel, ends_on, code):
+    staged = Board(tmp_path / "staged")
+    staged.stage(kernel)
+    assert staged.call("--status") == 3
+    for cut_at in itertools.count(1):
+        board = Board(shutil.copytree(staged.root, tmp_path / str(cut_at)))
+        assert board.power_on(cut_at) == ends_on
+        assert kernel in board.booted
+        assert board.call("--status") == code
+        board.booted.clear()
+        board.power_on()
+        assert board.booted == [ends_on]
+        if board.steps < cut_at:
+            break
+
+
+def test_slots_take_turns_and_apt_cannot_touch_the_default(tmp_path):
+    board = Board(tmp_path)
+    flashed = contents(board.boot)
+    for kernel, ends_on in [
+        ("one", "one"),
+        ("panics", "one"),
+        ("two", "two"),
+        ("dead agent", "two"),
+        (OLD, OLD),
+    ]:
+        (board.boot / "kernel8.img").write_text(kernel)
+        board.call()
+        assert board.power_on() == ends_on
+    loaded = firmware.load(board.boot)
+    assert loaded.has_memory_cgroup and "trial" not in loaded.cmdline
+    board.call("--undo")
+    assert contents(board.boot) == flashed
+
+
+@pytest.mark.parametrize("end", ["cancelled", "damaged"])
+def test_a_trial_that_is_dropped_never_boots(tmp_path, end):
+    board = Board(tmp_path)
+    board.stage("good")
+    if end == "cancelled":
+        board.call("--cancel")
+    else:
+        (board.boot / "edgekube/trial.json").write_text("{")
+    board.power_on()
+    assert board.booted == [OLD] and not trials.is_pending(board.boot)
+
+
+@pytest.mark.parametrize(
+    ("system", "files", "answer"),
+    [
+        ("ubuntu-26.04", {"new/vmlinuz": "x"}, "piboot-try"),
+        ("pc", {"new/vmlinuz": "x"}, "needs the firmware of a Raspberry Pi"),
+        ("pi-os-12", {"new/vmlinuz": "x"}, "none of the files.*kernel8.img"),
+        ("pi-os-12", {"new/cmdline.txt": "root=/dev/sda3"}, "--new-root"),
+        ("pi-os-12", {"new/kernel8.img": "x", "boot/firmware/tryboot.txt": ""}, "another program's"),
+        ("pi-os-12", {"new/kernel8.img": "x", "proc/cmdline": "edgekube.trial=slot-a"}, "a trial itself"),
+    ],
+)
+def test_a_refusal_changes_nothing(tmp_path, system, files, answer):
+    board = Board(tmp_path, system)
+    before = contents(write_files(tmp_path, files))
+    with pytest.raises(EdgekubeError, match=answer):
+        board.call(tmp_path / "new")
+    assert contents(tmp_path) == before
+
+
+def test_another_root_file_system_gets_the_gate(tmp_path):
+    board = Board(
+        write_files(tmp_path, {"new/cmdline.txt": "root=/dev/sda3", "mnt/etc/systemd/system.conf": ""})
+    )
+    board.call(tmp_path / "new", "--new-root", tmp_path / "mnt")
+    assert contents(tmp_path / "mnt/etc/systemd/system") == contents(tmp_path / "etc/systemd/system") != {}
+    assert [("sda3" in firmware.load(board.boot, tryboot=flag).cmdline) for flag in (False, True)] == [
+        False,
+        True,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("check", "restarts", "problem"),
+    [
+        (["sh", "-c", "echo no camera; false"], ["true"], "failed: no camera"),
+        (["/missing"], ["true"], "cannot run /missing"),
+        (["true"], ["date", "+%N"], "did not stay up"),
+    ],
+)
+def test_the_gate_says_what_is_wrong(check, restarts, problem):
+    trial = trials.Trial(slot="slot-a", timeout_seconds=0.1, settle_seconds=0.01)
+    assert problem in trial_gate.await_health(trial, [check], restarts=restarts)
+
+
+def test_the_gate_opens():
+    assert not trial_gate.await_health(
+        trials.Trial(slot="slot-a", settle_seconds=0), [["true"]], restarts=["true"]
+    )

@@ -1,0 +1,130 @@
+"""kube-proxy's own health page: when a balancer should send a node traffic, and when not."""
+
+import asyncio
+import json
+from contextlib import closing
+
+import pytest
+
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.proxy.services.health_check_ports import HealthCheckServer, ServiceHealthCheck
+from edgekube.proxy.services.proxy_health import STALE_SECONDS, ProxyHealth
+from tests.support.ports import free_port
+
+NOON = 1_700_000_000.0
+
+
+def node(*taints, **meta):
+    return core_v1.Node(
+        metadata=meta_v1.ObjectMeta(name="here", **meta),
+        spec=core_v1.NodeSpec(taints=tuple(core_v1.Taint(key=key, effect="NoSchedule") for key in taints)),
+    )
+
+
+class Case:
+    """A page whose clock and node are in the test's hands."""
+
+    def __init__(self):
+        self.now = NOON
+        self.node = node()
+        self.own = ProxyHealth(lambda: self.node, ("IPv4", "IPv6"), clock=lambda: self.now)
+
+    def codes(self):
+        return self.own.page("/healthz")[0], self.own.page("/livez")[0]
+
+
+def test_rules_that_are_late_make_it_ill():
+    case = Case()
+    assert case.codes() == (200, 200)  # It starts.
+    case.own.changed()
+    case.own.written()
+    case.now += 3 * STALE_SECONDS
+    assert case.codes() == (200, 200)  # Nothing happened since.
+    case.own.changed()
+    case.now += STALE_SECONDS - 1
+    case.own.changed()
+    assert case.codes() == (200, 200)
+    case.now += 1
+    assert case.codes() == (503, 503)
+    case.own.written()
+    assert case.codes() == (200, 200)
+
+
+@pytest.mark.parametrize(
+    ("there", "code"),
+    [
+        (node("node.kubernetes.io/unschedulable"), 200),
+        (node("ToBeDeletedByClusterAutoscaler"), 503),
+        (node(deletion_timestamp="2023-11-14T22:13:20Z"), 503),
+        (None, 503),
+    ],
+)
+def test_a_node_that_is_about_to_go_wants_no_traffic_and_lives(there, code):
+    case = Case()
+    case.node = there
+    assert case.codes() == (code, 200)
+
+
+def test_the_page_is_kube_proxys():
+    case = Case()
+    case.own.written()
+    case.own.changed()
+    case.now += STALE_SECONDS
+    family = {"lastUpdated": "2023-11-14T22:13:20Z", "healthy": False}
+    expected = {
+        "lastUpdated": "2023-11-14T22:13:20Z",
+        "currentTime": "2023-11-14T22:14:20Z",
+        "healthy": False,
+        "status": {"IPv4": family, "IPv6": family},
+    }
+    assert case.own.page("/livez") == (503, expected)
+    assert case.own.page("/healthz") == (503, {**expected, "nodeEligible": True})
+    assert case.own.page("/other") == (404, None)
+
+
+async def ask(port, path):
+    async with asyncio.timeout(20):
+        while True:
+            try:
+                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                break
+            except ConnectionRefusedError:
+                await asyncio.sleep(0.01)
+        with closing(writer):
+            writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+            head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+            return int(head.split()[1]), body
+
+
+async def test_it_is_served_and_services_are_as_ill_as_the_proxy():
+    ports = [free_port(), free_port()]
+    case = Case()
+    web = Key("a", "web")
+    checks = HealthCheckServer(case.own, own_port=ports[0], hosts=["127.0.0.1"])
+    checks.put(web, ServiceHealthCheck(web, ports[1], 1))
+    task = asyncio.create_task(checks.run())
+    code, body = await ask(ports[0], "/healthz?verbose")
+    assert (code, json.loads(body)["nodeEligible"]) == (200, True)
+    assert (await ask(ports[0], "/metrics"))[0] == 404
+    assert (await ask(ports[1], "/"))[0] == 200
+    case.own.changed()
+    case.now += STALE_SECONDS
+    code, body = await ask(ports[1], "/")
+    assert (code, json.loads(body)["serviceProxyHealthy"]) == (503, False)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+async def test_the_mode_is_told_on_loopback_only():
+    port = free_port()
+    task = asyncio.create_task(HealthCheckServer(status_port=port, hosts=["127.0.0.2"]).run())
+    assert await ask(port, "/proxyMode") == (200, b"nftables")
+    assert await ask(port, "/healthz") == (200, b"ok")
+    assert (await ask(port, "/metrics"))[0] == 404
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.2", port)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task

@@ -1,0 +1,15 @@
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.runtime.machine import PodmanMachine
+
+
+@pytest.fixture(scope="module")
+def machine() -> Iterator[PodmanMachine]:
+    machine = PodmanMachine()
+    try:
+        machine.start()
+        yield machine
+    finally:
+        machine.close()

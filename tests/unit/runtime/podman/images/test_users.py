@@ -1,0 +1,116 @@
+"""A pod's /etc/passwd and /etc/group, which podman would read as root: in its image, in a volume, changed while it runs."""
+
+import asyncio
+import os
+
+import pytest
+
+from edgekube.lib.filesystem.mounts import mount_overlay, unmount
+from edgekube.runtime.base import ContainerRuntimeError, InvalidContainerSpec
+from edgekube.runtime.podman import oci_runtime
+from edgekube.runtime.podman.images.users import MAX_BYTES, account_of
+from edgekube.runtime.podman.translate import image
+from edgekube.runtime.spec import ContainerSecurityContext, Mount
+from tests.support.runtime.podman_node import SLEEP, node, text
+
+__all__ = ["node"]
+pytestmark = [pytest.mark.root, pytest.mark.attack("pod", "has podman read its /etc/passwd")]
+STRANGER = ContainerSecurityContext(user="1234", groups=(9,))
+
+
+@pytest.mark.parametrize("name", ["passwd", "group"])
+@pytest.mark.parametrize("target", ["/pipe", "../../../pipe", "missing/../../pipe", "mtab", "/huge", "/loop"])
+def test_an_images_links_lead_to_a_small_file_or_nowhere(tmp_path, name, target):
+    (tmp_path / "etc").mkdir()
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "huge").write_bytes(bytes(MAX_BYTES + 1))
+    (tmp_path / "loop").symlink_to("loop")
+    assert account_of(tmp_path, "").home == "/"
+    (tmp_path / "etc" / name).symlink_to(target)
+    with pytest.raises(OSError, match=f"/etc/{name} "):
+        account_of(tmp_path, "")
+
+
+def test_a_home_is_found_by_name_or_number_through_links_and_many_layers(tmp_path):
+    layers = [tmp_path / f"{number:064}" for number in range(127)]
+    for layer in layers:
+        (layer / "etc").mkdir(parents=True)
+    (layers[0] / "etc/passwd").symlink_to("/users")
+    (layers[-1] / "users").write_text("root:x:0:0::/root:\napp:x:7:7::/app:\n")
+    mount_overlay(tmp_path / "root", list(map(str, layers)))
+    try:
+        homes = [account_of(tmp_path / "root", user) for user in ("", "app:x", "7", "8")]
+    finally:
+        unmount(tmp_path / "root")
+    assert homes == [("/root", "0"), ("/app", "7"), ("/app", "7"), ("/", "")]
+
+
+async def test_an_image_with_a_pipe_is_refused(node):
+    made, _ = await node.ended("sh", "-c", "busybox rm /etc/group; busybox mkfifo /etc/group")
+    node.machine.podman("commit", "-q", made.id, "localhost/pipe:1")
+    with pytest.raises(InvalidContainerSpec, match="/etc/group must be a regular file"):
+        await node.runtime.containers.create(node.spec(image="localhost/pipe:1"))
+
+
+def test_an_image_does_not_take_all_of_podmans_locks():
+    volumes = {f"/{number}": {} for number in range(2048)}
+    assert "volumes" in image({"Id": "a", "Size": 1, "Config": {"Volumes": volumes}}).unsafe
+
+
+async def test_a_link_in_a_volume_is_not_followed_on_the_node(node, tmp_path):
+    (tmp_path / "secret").write_text("x:x:1234:4711::/of-the-node:\n")
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/passwd").symlink_to(tmp_path / "secret")
+    mounts = (Mount(source=str(tmp_path / "etc"), target="/etc"),)
+    _, said = await node.ended("sh", "-c", "id -g; echo $HOME", mounts=mounts, security=STRANGER)
+    assert said == "0\n/\n"
+
+
+async def test_pipes_in_volumes_are_the_pods_own_affair(node, tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    mounts = tuple(
+        Mount(source=str(tmp_path / "pipe"), target=f"/etc/{name}") for name in ("passwd", "group")
+    )
+    security = ContainerSecurityContext(user="1234:5", groups=(9,), read_only_root=True)
+    line = "test -p /etc/passwd -a -p /etc/group"
+    assert (await node.ended("sh", "-c", line, mounts=mounts, security=security))[0].exit_code == 0
+
+
+@pytest.mark.parametrize("tty", [False, True])
+async def test_an_exec_reads_no_pipe_that_the_pod_has_made(node, tty):
+    line = "cd /etc; busybox rm passwd group; busybox mkfifo passwd group; echo ready; sleep 1000"
+    container, spec = await node.run("sh", "-c", line)
+    while "ready" not in text(spec.log_path):
+        await asyncio.sleep(0.02)
+    command = ["sh", "-c", "sleep 1000 & echo -n here >/dev/stdout; exit 3"]
+    session = await node.runtime.sessions.exec(container, command, stdin=False, tty=tty)
+    assert await session.read() == (1, b"here")
+    assert await session.wait() == 3
+    await session.close()
+
+
+async def test_a_runtime_that_is_held_up_is_given_up(node, tmp_path, monkeypatch):
+    held = tmp_path / "held"
+    held.write_text('#!/bin/sh\ncase "$*" in *create*) kill -STOP $$ ;; esac\n')
+    held.chmod(0o755)
+    container = await node.runtime.containers.create(node.spec(*SLEEP))
+    paths = node.machine.paths
+    with monkeypatch.context() as patch:
+        patch.setattr(oci_runtime, "CREATE_SECONDS", 0.2)
+        oci_runtime.write_oci_runtime(oci_runtime.oci_runtime_path(paths.data), str(held), run=paths.run)
+    try:
+        with pytest.raises(ContainerRuntimeError, match="timeout: sending signal"):
+            await node.runtime.containers.start(container)
+    finally:
+        node.machine.service.configure()
+    assert len(await node.runtime.containers.list()) == 1
+
+
+async def test_a_user_gets_its_login_group_and_no_other_of_the_image(node):
+    made, _ = await node.ended(
+        "sh", "-c", "echo app:x:7:8::/: >> /etc/passwd; echo more:x:50:app >> /etc/group"
+    )
+    node.machine.podman("commit", "-q", made.id, "localhost/groups:1")
+    strict = ContainerSecurityContext(user="7:0", groups=(9,), prefers_login_group=True)
+    info, said = await node.ended("id", "-G", image="localhost/groups:1", security=strict)
+    assert (said, info.user.uid, info.user.gid) == ("8 9\n", 7, 8)

@@ -1,0 +1,75 @@
+"""A Node or a token that was deleted stays so when a snapshot brings it back."""
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.edge.boards import KEY_ANNOTATION
+from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.resource import key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.cache.store_keys import path_of
+from edgekube.cli.main import run
+from edgekube.cli.parsing import UsageError
+from edgekube.config.paths import ServerPaths
+from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.revocations import removed_boards, spent_tokens
+from edgekube.store.sqlite import SqliteStore
+
+pytestmark = pytest.mark.attack("stolen board", "comes back after its removal")
+
+
+async def test_only_boards_that_were_removed_and_did_not_join_anew_are_deleted(api_client, tmp_path):
+    for name in ("kept", "rejoined", "stolen"):
+        meta = meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name})
+        await api_client.create(NODES, core_v1.Node(metadata=meta))
+    before = removed_boards(tmp_path)
+    kept, rejoined, _ = await before.delete_restored(api_client)
+    before.update([kept])
+    before.update([kept, replace(rejoined, metadata=replace(rejoined.metadata, uid="new"))])
+    # The store still has all three, as after a restore.
+    assert await removed_boards(tmp_path).delete_restored(api_client) == [kept, rejoined]
+    assert list((await api_client.list(NODES)).items) == [kept, rejoined]
+
+
+async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_path):
+    kept, used, _deleted, used_before = [
+        await api_client.create(
+            SECRETS, secret_of(JoinToken.new(""), description="", terms={"uses": "1", "used-by": by})
+        )
+        for by in ("", "", "", "a")
+    ]
+    before = spent_tokens(tmp_path)
+    await before.delete_restored(api_client)
+    before.update([kept, replace(used, data=used_before.data), used_before])
+    await spent_tokens(tmp_path).delete_restored(api_client)
+    left = (await api_client.list(SECRETS)).items
+    assert {each.metadata.uid for each in left} == {kept.metadata.uid, used_before.metadata.uid}
+
+
+@pytest.mark.parametrize("flags", [(), ("--keep-tokens",)])
+async def test_a_new_machine_revives_no_token_nor_a_board_that_it_is_told_of(
+    api_client, tmp_path, capsys, flags
+):
+    store = SqliteStore(tmp_path / "old")
+    paths = ServerPaths(tmp_path / "new")
+    nodes = (
+        core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name}))
+        for name in ("kept", "stolen")
+    )
+    for resource, obj in (
+        *((NODES, node) for node in nodes),
+        (SECRETS, secret_of(JoinToken.new(""), description="")),
+    ):
+        await store.put(path_of(resource, key_of(await api_client.create(resource, obj))), b"{}", expected=0)
+    await store.snapshot(tmp_path / "saved")
+    await store.close()
+    words = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
+    with pytest.raises(UsageError, match="no board stlen"):
+        run([*words, "--remove-board=stlen"])
+    run(words)
+    assert "kept, stolen" in capsys.readouterr().out
+    run([*words, "--remove-board=stolen"])
+    await removed_boards(paths.broker).delete_restored(api_client)
+    await spent_tokens(paths.broker).delete_restored(api_client)
+    assert [node.metadata.name for node in (await api_client.list(NODES)).items] == ["kept"]
+    assert len((await api_client.list(SECRETS)).items) == len(flags)

@@ -1,0 +1,171 @@
+"""What several servers need of one real etcd: fresh reads, fencing, election, and volatile keys in a leader's memory."""
+
+import asyncio
+import contextlib
+import signal
+import socket
+
+import pytest
+
+from edgekube.api.resource import Durability
+from edgekube.lib.aio import drop
+from edgekube.store.base import (
+    Compacted,
+    KeyExists,
+    Record,
+    RecordPage,
+    RevisionMismatch,
+    StoreError,
+    StoreUnavailable,
+)
+from edgekube.store.etcd.election import Election, ServerIdentity, Term
+from edgekube.store.open import open_store
+from edgekube.store.peers import PeerConnection
+from edgekube.store.replicated import ReplicatedStore
+from edgekube.store.volatile import VolatileKeys
+from tests.support.etcd_cluster import running_etcd
+
+VOLATILE = Durability.VOLATILE
+KEYS = VolatileKeys(
+    prefixes=("/events/", "/leases/"),
+    inherited=("/events/",),
+    refresh=lambda record: record.value + b", renewed",
+)
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory):
+    with running_etcd(tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def stores(etcd, request):
+    """The stores of two servers."""
+    await etcd.ready()
+    made = [etcd.store(f"/{request.node.name}") for _ in range(2)]
+    yield made
+    for store in made:
+        await store.close()
+
+
+@contextlib.asynccontextmanager
+async def running(*works):
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        yield tasks
+    finally:
+        await drop(*tasks)
+
+
+@pytest.mark.parametrize(
+    "url", ["etcd://a,b", "etcd://a:x?cacert=a&cert=b&key=c", "etcd://a,?cacert=a&cert=b&key=c"]
+)
+def test_a_wrong_url_is_told_the_right_form(url):
+    with pytest.raises(StoreError, match="write it as etcd://HOST"):
+        open_store(url)
+
+
+async def test_a_watch_goes_on_after_a_lost_connection(stores):
+    first, second = stores
+    start = await first.revision()
+    written = [await first.put("/a/1", b"", expected=0)]
+    first.client.close()
+    written.append(await second.put("/a/2", b"", expected=0))
+    assert await first.revision() == written[-1].revision
+    async with contextlib.aclosing(first.watch("/a/", after=start)) as events:
+        assert [event.record for event in await anext(events)] == written
+
+
+async def test_loaded_records_have_higher_revisions_and_old_ones_match_nothing(stores):
+    first, second = stores
+    await first.load(
+        RecordPage([Record(f"/a/{number:03}", bytes(3000), 7, 7) for number in range(600)], 10**9)
+    )
+    records = (await second.list("/a/")).records
+    assert len(records) == 600
+    assert min(record.revision for record in records) > 10**9
+    for key, expected in (("/a/000", 7), ("/a/new", 10**9)):
+        with pytest.raises(RevisionMismatch):
+            await second.put(key, b"", expected=expected)
+
+
+async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_count(stores):
+    first, second = (
+        Election(store, ServerIdentity(name, ""), lease_seconds=600)
+        for store, name in zip(stores, "ab", strict=True)
+    )
+    terms = asyncio.Queue()
+    late = asyncio.Event()
+
+    async def write_late():
+        await late.wait()
+        await stores[0].put("/late", b"", expected=0)
+
+    async def lead_first(term):
+        terms.put_nowait((term, asyncio.create_task(write_late())))
+        await asyncio.Event().wait()
+
+    async def lead_second(term):
+        terms.put_nowait(term)
+        await asyncio.Event().wait()
+
+    async with running(first.campaign(lead_first), first.observe(), second.observe()) as (campaign, *_):
+        old, write = await terms.get()
+        async with running(second.campaign(lead_second)):
+            await second.changed.until(lambda: len(second.alive) == 2)
+            assert terms.empty()
+            await drop(campaign)
+            assert (await terms.get()).is_valid() and not old.is_valid()
+            assert ([each.name for each in second.known], second.alive) == (["a", "b"], [second.identity])
+            late.set()
+            with pytest.raises(StoreUnavailable, match="no longer the leader"):
+                await write
+    assert await stores[1].get("/late") is None
+
+
+async def test_volatile_keys_are_shared_without_etcd_and_outlive_the_leader(stores):
+    first, second = (ReplicatedStore(store, KEYS) for store in stores)
+    near, far = [PeerConnection(*await asyncio.open_connection(sock=end)) for end in socket.socketpair()]
+    token = await first.put("/leader", b"", expected=0)
+    is_valid = True
+    async with (
+        first.leading(Term(token, lambda: is_valid)),
+        running(near.run(first.methods), second.follow(far, "b")),
+    ):
+        held = await second.put("/leases/x", b"held", expected=0)
+        durable = await first.revision()
+        renewed = await second.put("/leases/x", b"still held", expected=held.revision, durability=VOLATILE)
+        event = await first.put("/events/x", b"", expected=0, durability=VOLATILE)
+        assert await second.sync() == event.revision
+        assert await second.get("/events/x") == event
+        with pytest.raises(KeyExists):
+            await second.put("/events/x", b"", expected=0, durability=VOLATILE)
+        assert await first.revision() == durable
+        is_valid = False
+        with pytest.raises(StoreUnavailable):
+            await first.put("/leases/x", b"", expected=renewed.revision, durability=VOLATILE)
+    async with second.leading(Term(token, lambda: True)):
+        assert await second.get("/events/x") == event
+        lease = await second.get("/leases/x")
+        assert lease.value == b"held, renewed" and lease.revision > event.revision
+        with pytest.raises(Compacted):
+            await anext(second.watch("/leases/", after=event.revision))
+        await second.delete("/leases/x", expected=lease.revision)
+        assert await stores[0].get("/leases/x") is None
+
+
+async def test_a_connection_that_breaks_under_a_call_does_not_cancel_the_caller(etcd, stores):
+    """Else the caller's next time-out ends its task without a word."""
+    store = stores[0]
+    await store.revision()
+    etcd.freeze(0)
+    try:
+        call = asyncio.create_task(store.get("/a"))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        store.client.close()
+    finally:
+        etcd.processes[0].send_signal(signal.SIGCONT)
+    assert await call is None
+    assert not call.cancelling()

@@ -1,0 +1,89 @@
+"""What the Ansible collection decides without Ansible; `make system-test SUITE=ansible` runs its playbooks."""
+
+import runpy
+from pathlib import Path
+
+import pytest
+import yaml
+
+import edgekube
+from edgekube.cli.machine import service_flags
+from tests.support.paths import REPO_ROOT
+
+COLLECTION = REPO_ROOT / "ansible"
+
+
+def load(plugin):
+    return runpy.run_path(str(COLLECTION / "plugins" / f"{plugin}.py"))
+
+
+def test_it_has_the_version_of_the_program():
+    assert yaml.safe_load((COLLECTION / "galaxy.yml").read_text())["version"] == edgekube.__version__
+
+
+def test_both_layouts_of_k3s_inventories_are_read():
+    members = load("filter/members")["members"]
+    assert members({"server": ["b"], "agent": ["a"]}) == ["b", "a"]
+    assert members({"master": ["b"], "node": ["a", "b"]}, "agent") == ["a"]
+
+
+def test_flags_of_k3s_become_settings():
+    config = {"node-label": ["a=b"], "kubelet-arg": ["max-pods=20"], "token": "secret", "tls-san": "x"}
+    line = "--disable traefik,servicelb --node-label 'c=d' --tls-san=y --disable-agent --flannel-backend=wireguard-native"
+    assert load("filter/settings")["settings"]([config, line, None]) == {
+        "settings": {
+            "node-labels": "a=b,c=d",
+            "max-pods": "20",
+            "tls-san": ["x", "y"],
+            "no-ingress": True,
+            "role": "server",
+            "flannel-backend": "wireguard-native",
+        },
+        "ignored": ["token", "disable=servicelb"],
+    }
+
+
+def test_the_program_knows_every_setting_that_flags_of_k3s_become():
+    tables = load("filter/settings")
+    names = {
+        *tables["RENAMED"].values(),
+        *(name for name, _ in tables["REPLACED"].values()),
+        *tables["REPEATED"],
+    }
+    assert names.difference(*service_flags.flag_table().values()) == {"role"}
+
+
+def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
+    bundle = load("plugin_utils/bundle")
+    repository = "debs/trixie-arm64"
+    (tmp_path / repository).mkdir(parents=True)
+    for name in (
+        "install.sh",
+        "edgekube_1.0~20260101.7-99_arm64.deb",
+        "edgekube_1.1-99_arm64.deb",
+        f"{repository}/included",
+    ):
+        (tmp_path / name).touch()
+    index = "".join(
+        f"Package: {name}\nVersion: 2\nFilename: ./{name}.deb\n\n" for name in ("old", "same", "new")
+    )
+    (tmp_path / repository / "Packages").write_text(index)
+    (tmp_path / "SHA256SUMS").write_text(f"0  {repository}/Packages\n")
+    with pytest.raises(ValueError, match="edgekube_version"):
+        bundle["select"](tmp_path, "arm64", release="trixie")
+    with pytest.raises(ValueError, match="--release bookworm"):
+        bundle["select"](tmp_path, "arm64", release="bookworm", version="1.1")
+    chosen = bundle["select"](tmp_path, "arm64", release="trixie", version="v1.0")
+    sent = bundle["files_to_send"](chosen, {"old": "1", "same": "2"})
+    assert [Path(name).stem for name in sent if name.endswith(".deb")] == [
+        "edgekube_1.0~20260101.7-99_arm64",
+        "old",
+        "new",
+    ]
+
+
+def test_a_host_that_may_be_unreachable_does_not_end_its_play():
+    files = [*COLLECTION.glob("playbooks/*.yml"), *COLLECTION.glob("roles/*/tasks/*.yml")]
+    items = [item for file in files for item in yaml.safe_load(file.read_text())]
+    tasks = [task for item in items for task in item.get("tasks", [item]) if "ignore_unreachable" in task]
+    assert {task.get("any_errors_fatal") for task in tasks} == {False}
