@@ -7,7 +7,6 @@ import os
 import random
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import asynccontextmanager
 from functools import cache
 from pathlib import Path
 
@@ -28,6 +27,7 @@ from edgekube.store.memory import MemoryStore
 pytest.register_assert_rewrite("tests.support")
 
 from tests.support.steady_loop import CHECKS_PER_SLICE, SteadyLoop  # noqa: E402
+from tests.support.tasks import running  # noqa: E402
 
 # A run of the suite is the same on every machine; `make system-test SUITE=fuzz` looks for new examples.
 PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -113,16 +113,6 @@ def namespace() -> Iterator[Path]:
             # The kernel takes apart whole namespaces much faster than their interfaces one by one.
             for each in path.parent.glob(f"{path.name}*"):
                 netns.remove(each)
-
-
-@asynccontextmanager
-async def running(coroutine):
-    task = asyncio.ensure_future(coroutine)
-    try:
-        yield task
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
 
 
 @pytest.fixture(scope="session")

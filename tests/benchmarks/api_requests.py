@@ -17,6 +17,7 @@ from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.store.memory import MemoryStore
+from tests.support.pods import pod_manifest
 
 PODS = "/api/v1/namespaces/default/pods"
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
@@ -45,8 +46,10 @@ def pod(number):
         "image": "nginx:1.27",
         "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}},
     }
-    meta = {"name": f"p{number}", "labels": {"app": f"a{number % 20}"}}
-    return json.dumps({"metadata": meta, "spec": {"containers": [container]}}).encode()
+    labels = {"app": f"a{number % 20}"}
+    return json.dumps(
+        pod_manifest(f"p{number}", container=container, with_kind=False, labels=labels)
+    ).encode()
 
 
 async def timed(what, requests):

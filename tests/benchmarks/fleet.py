@@ -35,6 +35,7 @@ from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.lib.process import open_files
 from tests.benchmarks import simulated_nodes
 from tests.benchmarks.sandboxed_cluster import busy, cpu_seconds, prepared, resident
+from tests.support import waiting
 
 ADDRESS = "192.0.2.1"
 REPLACED_PER_MINUTE = 100
@@ -79,13 +80,13 @@ class Server:
 
 
 async def until(condition):
-    async with asyncio.timeout(900):
-        while True:
-            with suppress(StatusError, Unreachable):
-                found = condition()
-                if await found if asyncio.iscoroutine(found) else found:
-                    return
-            await asyncio.sleep(0.25)
+    async def check():
+        with suppress(StatusError, Unreachable):
+            found = condition()
+            return await found if asyncio.iscoroutine(found) else found
+        return False
+
+    await waiting.until(check, seconds=900, interval=0.25)
 
 
 class Fleet:

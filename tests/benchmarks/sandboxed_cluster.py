@@ -15,13 +15,14 @@ from pathlib import Path
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1, meta_v1
+from edgekube.api.types import core_v1
 from edgekube.client import kubeconfig
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
 from edgekube.config.options import UpOptions
 from edgekube.lab import demo
 from edgekube.machine.up import down, up
+from tests.support.pods import build_pod
 
 SPACE = "default"
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -114,17 +115,13 @@ class Watcher:
 
 
 def pod(name, **container):
-    main = core_v1.Container(
-        name="main",
-        image=demo.IMAGE,
-        image_pull_policy="IfNotPresent",
-        command=("sh", "-c", SCRIPT),
+    main = {
+        "image": demo.IMAGE,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ("sh", "-c", SCRIPT),
         **container,
-    )
-    return core_v1.Pod(
-        metadata=meta_v1.ObjectMeta(name=name, namespace=SPACE),
-        spec=core_v1.PodSpec(containers=(main,), termination_grace_period_seconds=1),
-    )
+    }
+    return build_pod(name, {"terminationGracePeriodSeconds": 1}, container=main, namespace=SPACE)
 
 
 async def prepared(client):

@@ -26,6 +26,7 @@ from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.schedule_pod import schedule_pod
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.store.memory import MemoryStore
+from tests.support.pods import build_pod
 
 
 def node(number):
@@ -40,11 +41,8 @@ def node(number):
 
 def pod(number, uid=""):
     requests = {"cpu": "10m", "memory": "16Mi"}
-    container = core_v1.Container(
-        name="c", image="web:1", resources=core_v1.ResourceRequirements(requests=requests)
-    )
-    meta = meta_v1.ObjectMeta(name=f"p{number}", namespace="default", uid=uid, labels={"app": "web"})
-    return core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=(container,)))
+    container = {"name": "c", "image": "web:1", "resources": {"requests": requests}}
+    return build_pod(f"p{number}", container=container, namespace="default", uid=uid, labels={"app": "web"})
 
 
 def pure(pods, nodes):

@@ -17,6 +17,7 @@ from edgekube.network.neighbors.address_claims import PacketKind
 from edgekube.network.neighbors.announce import AddressAnnouncer, MemoryLan
 from edgekube.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from edgekube.proxy.services.address_announcer import announced_addresses
+from tests.support import waiting
 
 ADDRESS = "192.0.2.200"
 ADDRESS6 = "2001:db8::200"
@@ -154,9 +155,10 @@ async def world(request):
 
 
 async def until(world, *names, seconds=20):
-    async with asyncio.timeout(seconds):
-        while await world.owners(world.address) != list(names):
-            await asyncio.sleep(0.05)
+    async def has_owners():
+        return await world.owners(world.address) == list(names)
+
+    await waiting.until(has_owners, f"the owners are {names}", seconds=seconds, interval=0.05)
 
 
 async def throughout(world, *names, seconds):

@@ -6,6 +6,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,7 @@ from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import open_runtime
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.testing.runtime import FakeRuntime
+from tests.support import waiting
 from tests.support.runtime.machine import IMAGE, PodmanMachine, make_image
 
 RECORD = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+(?:Z|[+-]\d\d:\d\d) (stdout|stderr) ([FP]) (.*)")
@@ -91,9 +93,7 @@ def records(path: Path) -> list[tuple[bytes, bytes, bytes]]:
     return [match.groups() for match in found if match is not None or pytest.fail(f"{lines}")]  # type: ignore[misc]
 
 
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.02)
+until = partial(waiting.until, seconds=None, interval=0.02)
 
 
 async def output(session: ProcessSession) -> dict[int, bytes]:

@@ -10,8 +10,8 @@ import yaml
 from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
-from tests.support.e2e.harness import eventually
 from tests.support.paths import REPO_ROOT
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 EXAMPLES = REPO_ROOT / "examples"

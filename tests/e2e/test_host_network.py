@@ -17,8 +17,9 @@ import pytest
 
 from edgekube.lab import demo
 from edgekube.machine import sandbox
-from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.harness import BIN
 from tests.support.paths import REPO_ROOT
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

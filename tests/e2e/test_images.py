@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
-from tests.support.e2e.harness import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 

@@ -8,8 +8,9 @@ import pytest
 
 from edgekube.lib import pki
 from edgekube.machine import sandbox
-from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.harness import BIN
 from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

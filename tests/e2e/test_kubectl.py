@@ -10,8 +10,9 @@ import time
 
 import pytest
 
-from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.harness import BIN
 from tests.support.e2e.manifests import WEB, sleeper
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -6,7 +6,8 @@ import pytest
 
 from edgekube.cli.session import LOCAL
 from edgekube.lab import demo
-from tests.support.e2e.harness import BIN, eventually, running_lab
+from tests.support.e2e.harness import BIN, running_lab
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

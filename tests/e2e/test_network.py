@@ -15,9 +15,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import node_web
 from tests.support.e2e.traffic_sources import Place
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

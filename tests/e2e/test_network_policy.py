@@ -9,7 +9,9 @@ import json
 import pytest
 
 from edgekube.lab import demo
-from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.harness import running_lab
+from tests.support.pods import pod_manifest
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -126,8 +128,8 @@ def pod(name, node, labels):
             "failureThreshold": 1,
         },
     }
-    spec = {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [container]}
-    return {"metadata": {"name": name, "labels": labels}, "spec": spec}
+    spec = {"nodeName": node, "terminationGracePeriodSeconds": 1}
+    return pod_manifest(name, spec, container=container, with_kind=False, labels=labels)
 
 
 WEB, FRIEND, STRANGER, VISITOR = PODS

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.e2e import netpeer
-from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE, STAY
 from tests.support.e2e.policy_recipes import (
     CLIENT,
@@ -28,6 +28,8 @@ from tests.support.e2e.policy_recipes import (
     to_web,
 )
 from tests.support.e2e.traffic_sources import Place
+from tests.support.pods import pod_manifest
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -201,8 +203,8 @@ def pod(name):
     _, node, labels, http = PODS[name]
     ports = [{"name": "http", "containerPort": http}]
     container = {"name": "main", "image": IMAGE, "command": STAY, "ports": ports}
-    spec = {"nodeName": node, "terminationGracePeriodSeconds": 1, "containers": [container]}
-    return {"metadata": {"name": name, "labels": {**labels, "pod": name}}, "spec": spec}
+    spec = {"nodeName": node, "terminationGracePeriodSeconds": 1}
+    return pod_manifest(name, spec, container=container, with_kind=False, labels={**labels, "pod": name})
 
 
 def service(name):

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.e2e.harness import IMAGE, Cluster, eventually, running_cluster
+from tests.support.e2e.harness import IMAGE, Cluster, running_cluster
 from tests.support.e2e.manifests import STAY
+from tests.support.pods import pod_manifest
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -48,19 +50,9 @@ def board(tmp_path_factory) -> Iterator[Cluster]:
 
 
 def pod(name, command, spec=None, **container):
-    main = {
-        "name": "main",
-        "image": IMAGE,
-        "imagePullPolicy": "IfNotPresent",
-        "command": command,
-        **container,
-    }
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "labels": {"app": name}},
-        "spec": {"terminationGracePeriodSeconds": 2, "containers": [main], **(spec or {})},
-    }
+    main = {"image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": command, **container}
+    spec = {"terminationGracePeriodSeconds": 2, **(spec or {})}
+    return pod_manifest(name, spec, container=main, labels={"app": name})
 
 
 def put(board, tree):

@@ -12,7 +12,8 @@ from edgekube.config.paths import AgentPaths
 from edgekube.machine import sandbox
 from edgekube.machine.up import down, up
 from edgekube.security.join_tokens import JoinToken
-from tests.support.e2e.harness import eventually, free_port, running_cluster
+from tests.support.e2e.harness import free_port, running_cluster
+from tests.support.waiting import eventually
 
 pytestmark = [
     pytest.mark.e2e,

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.harness import IMAGE, eventually
+from tests.support.e2e.harness import IMAGE
+from tests.support.pods import pod_manifest
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -16,13 +18,7 @@ SLEEP = ["sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait"]
 
 def pod(name, spec, **container):
     main = {"name": "main", "image": IMAGE, "imagePullPolicy": "IfNotPresent", "command": SLEEP, **container}
-    tree = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name},
-        "spec": {"terminationGracePeriodSeconds": 2, "containers": [main], **spec},
-    }
-    return json.dumps(tree)
+    return json.dumps(pod_manifest(name, {"terminationGracePeriodSeconds": 2, **spec}, container=main))
 
 
 def ready(k, name):

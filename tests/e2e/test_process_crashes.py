@@ -12,8 +12,9 @@ from edgekube.api.edge.boards import board_identity
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.machine.up import UpError
-from tests.support.e2e.harness import eventually, running_cluster
+from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import WEB
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

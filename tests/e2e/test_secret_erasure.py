@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.support.e2e.harness import eventually
 from tests.support.e2e.manifests import IMAGE
+from tests.support.waiting import eventually
 
 pytestmark = [
     pytest.mark.e2e,

@@ -16,7 +16,8 @@ from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.lib import pki
 from edgekube.machine import sandbox
 from edgekube.machine.up import UpError, down, listen, up
-from tests.support.e2e.harness import BIN, eventually, free_port, running_cluster
+from tests.support.e2e.harness import BIN, free_port, running_cluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from edgekube.client import kubeconfig
-from tests.support.e2e.harness import eventually, running_cluster
+from tests.support.e2e.harness import running_cluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

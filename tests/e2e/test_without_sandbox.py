@@ -5,7 +5,8 @@ import os
 
 import pytest
 
-from tests.support.e2e.harness import BIN, eventually, running_lab
+from tests.support.e2e.harness import BIN, running_lab
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 

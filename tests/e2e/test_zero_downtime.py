@@ -5,9 +5,10 @@ import json
 
 import pytest
 
-from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.e2e.traffic_sources import Place
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(200)]
 

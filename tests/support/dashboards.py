@@ -5,6 +5,7 @@ import json
 import subprocess
 import time
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -24,14 +25,10 @@ from edgekube.control.informer import Informers
 from edgekube.lib.aio import drop
 from edgekube.lib.clock import format_time
 from edgekube.security import credentials
+from tests.support import waiting
 from tests.support.ports import free_port
 
-
-async def until(check, seconds=60):
-    async with asyncio.timeout(seconds):
-        while not (found := check()):
-            await asyncio.sleep(0.02)
-    return found
+until = partial(waiting.until, seconds=60, interval=0.02)
 
 
 def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):

@@ -30,6 +30,7 @@ from edgekube.lib.aio import abort
 from edgekube.lib.clock import format_time
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.store.memory import MemoryStore
+from tests.support import waiting
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
 JOE = User("joe", ("system:authenticated",))
@@ -91,10 +92,7 @@ class Cluster:
 
     async def eventually(self, check, seconds=30):
         """Wait until the async `check` returns something true, and return it."""
-        async with asyncio.timeout(seconds):
-            while not (found := await check()):
-                await asyncio.sleep(0.02)
-            return found
+        return await waiting.until(check, seconds=seconds, interval=0.02)
 
 
 @contextlib.asynccontextmanager

@@ -38,6 +38,7 @@ from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import HISTORY_REQUEST
+from tests.support import waiting
 
 TOPICS = Topics("c")
 
@@ -46,11 +47,7 @@ def now():
     return asyncio.get_running_loop().time()
 
 
-async def until(condition, seconds=60):
-    async with asyncio.timeout(seconds):
-        while not (found := condition()):
-            await asyncio.sleep(0.5)
-    return found
+until = partial(waiting.until, seconds=60, interval=0.5)
 
 
 def template(name, *, cut_off="run", seconds=20, image="fake/sleep", **spec):

@@ -12,6 +12,8 @@ import aiohttp
 import pytest
 
 from edgekube.lib import pki
+from tests.support import waiting
+from tests.support.pods import pod_manifest
 from tests.support.served_api import controlled, serving
 
 WAIT = 30.0
@@ -118,10 +120,7 @@ class Api:
 
     async def until(self, check):
         """Return what the async `check` returns once that is true."""
-        async with asyncio.timeout(WAIT):
-            while not (found := await check()):
-                await asyncio.sleep(0.02)
-            return found
+        return await waiting.until(check, seconds=WAIT, interval=0.02)
 
     async def gone(self, path):
         async def check():
@@ -163,10 +162,7 @@ def unique():
 def pod():
     def make(name, labels=None, **spec):
         container = {"name": "c", "image": "localhost/pause:1"}
-        return {
-            "metadata": {"name": name, "labels": labels or {}},
-            "spec": {"containers": [container], **spec},
-        }
+        return pod_manifest(name, spec, container=container, with_kind=False, labels=labels or {})
 
     return make
 

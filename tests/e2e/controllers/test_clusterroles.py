@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.e2e.harness import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.e2e.harness import eventually
 from tests.support.e2e.manifests import IMAGE, STAY
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

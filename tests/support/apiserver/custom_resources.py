@@ -1,6 +1,8 @@
 """Builders of CustomResourceDefinitions and their objects."""
 
-import asyncio
+from functools import partial
+
+from tests.support import waiting
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 WIDGETS = "/apis/example.com/v1/namespaces/default/widgets"
@@ -89,11 +91,7 @@ def widget(name="w", **spec):
     }
 
 
-async def until(check):
-    async with asyncio.timeout(10):
-        while not (found := await check()):
-            await asyncio.sleep(0.01)
-        return found
+until = partial(waiting.until, seconds=10, interval=0.01)
 
 
 async def define(api, tree):

@@ -5,6 +5,7 @@ import base64
 import json
 import ssl
 from datetime import UTC, datetime
+from functools import partial
 
 import aiohttp
 import pytest
@@ -15,6 +16,7 @@ from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from tests.support import waiting
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
 API_SERVICES = "/apis/apiregistration.k8s.io/v1/apiservices"
@@ -23,11 +25,7 @@ GROUP = "/apis/wardle.example.com/v1alpha1"
 SECONDS = 30.0
 
 
-async def until(check):
-    async with asyncio.timeout(SECONDS):
-        while not (found := await check()):
-            await asyncio.sleep(0.05)
-        return found
+until = partial(waiting.until, seconds=SECONDS, interval=0.05)
 
 
 def available(api_service):

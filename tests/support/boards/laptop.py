@@ -3,8 +3,9 @@
 import subprocess
 from pathlib import Path
 
-from tests.support.e2e.harness import BIN, eventually
+from tests.support.e2e.harness import BIN
 from tests.support.machines.nspawn import LAPTOP, Lan
+from tests.support.waiting import eventually
 
 
 class Laptop:

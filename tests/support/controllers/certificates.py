@@ -1,6 +1,5 @@
 """Helpers that submit certificate signing requests and run the signer."""
 
-import asyncio
 import base64
 from datetime import UTC, datetime
 
@@ -11,6 +10,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import certificates_v1, meta_v1
 from edgekube.controllers.certificates import signers
 from edgekube.lib import pki
+from tests.support import waiting
 
 CLIENT = ("digital signature", "client auth")
 
@@ -42,12 +42,11 @@ class Desk:
         return datetime.now(UTC).timestamp() + self.ahead
 
     async def until(self, name, state):
-        async with asyncio.timeout(20):
-            while True:
-                found = await self.client.get(CERTIFICATE_SIGNING_REQUESTS, Key("", name))
-                if signers.request_state(found.status) == state:
-                    return found
-                await asyncio.sleep(0.01)
+        async def in_state():
+            found = await self.client.get(CERTIFICATE_SIGNING_REQUESTS, Key("", name))
+            return found if signers.request_state(found.status) == state else None
+
+        return await waiting.until(in_state, f"request {name} is {state}", seconds=20, interval=0.01)
 
     async def approve(self, name):
         condition = {"type": "Approved", "status": "True", "reason": "Test", "message": "yes"}

@@ -1,8 +1,9 @@
 """Helpers for tests of dynamic resource allocation."""
 
-import asyncio
+from functools import partial
 
 from edgekube.api.kinds.core_v1 import PODS
+from tests.support import waiting
 
 
 async def create(client, row, name, spec):
@@ -32,7 +33,4 @@ async def pod(client, name, *, limit="", claim=None, **spec):
     )
 
 
-async def until(condition):
-    async with asyncio.timeout(100):  # The scheduler backs off for up to 10 s.
-        while not condition():
-            await asyncio.sleep(0.05)
+until = partial(waiting.until, seconds=100, interval=0.05)  # The scheduler backs off for up to 10 s.

@@ -7,7 +7,6 @@ import resource
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,21 +21,10 @@ from edgekube.lab import Lab, LabOptions, demo
 from edgekube.machine import sandbox
 from edgekube.machine.up import Api, UpError, down, up
 from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 IMAGE = demo.IMAGE
 BIN = Path(sys.executable).parent
-
-
-def eventually(check, what, seconds=60.0):
-    """Return the first true answer of `check`; fails naming `what` when there is none in time."""
-    deadline = time.monotonic() + seconds
-    while True:
-        answer = check()
-        if answer:
-            return answer
-        if time.monotonic() > deadline:
-            pytest.fail(f"waited {seconds:.0f} s in vain until {what}")
-        time.sleep(0.1)
 
 
 class Tools:

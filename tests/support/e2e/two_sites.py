@@ -4,9 +4,10 @@ import contextlib
 import json
 import time
 
-from tests.support.e2e.harness import eventually, running_lab
+from tests.support.e2e.harness import running_lab
 from tests.support.e2e.manifests import node_web
 from tests.support.e2e.traffic_sources import Place
+from tests.support.waiting import eventually
 
 SERVICES = {
     "web": {"type": "NodePort", "ipFamilyPolicy": "PreferDualStack"},

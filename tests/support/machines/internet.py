@@ -15,10 +15,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from edgekube.lib import pki
-from tests.support.e2e.harness import eventually
 from tests.support.machines.images import Image, cached, run
 from tests.support.machines.nspawn import LAPTOP, Lan, Machine, ip
 from tests.support.paths import REPO_ROOT
+from tests.support.waiting import eventually
 
 REGISTRY = "registry-1.docker.io"
 DOWNLOADS = "dl.k8s.io"

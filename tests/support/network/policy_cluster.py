@@ -10,6 +10,7 @@ from edgekube.network.base import Transport
 from edgekube.node_state.network_policy import PeerSlice, addresses_of, is_policy_target, peer_queries
 from edgekube.proxy.policies.plan import PolicyInputs, plan_policies
 from edgekube.testing.network_policy import MemoryPolicyRules
+from tests.support.pods import build_pod
 
 TCP = Transport.TCP
 UDP = Transport.UDP
@@ -28,13 +29,16 @@ def policy(name="policy", namespace="default", **spec):
 
 
 def pod(name, address, *, namespace="default", node="n1", ports=(), host=False, phase="", **labels):
-    containers = (core_v1.Container(name="main", ports=tuple(ports)),)
-    return core_v1.Pod(
-        metadata=meta_v1.ObjectMeta(name=name, namespace=namespace, uid=f"{namespace}-{name}", labels=labels),
-        spec=core_v1.PodSpec(node_name=node, containers=containers, host_network=host or None),
+    return build_pod(
+        name,
+        {"nodeName": node, "hostNetwork": host or None},
+        container={"ports": tuple(ports)},
         status=core_v1.PodStatus(
             pod_ip=address, pod_ips=(core_v1.PodIP(ip=address), core_v1.PodIP(ip=six(address))), phase=phase
         ),
+        namespace=namespace,
+        uid=f"{namespace}-{name}",
+        labels=labels,
     )
 
 

@@ -7,6 +7,8 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import waiting
+
 CHANGES = {
     "containers": ("create", "start", "stop", "remove", "update"),
     "images": ("pull",),
@@ -144,10 +146,14 @@ class Patient:
 
     async def until(self, true, seconds=300):
         """Wait in virtual time, starting the agent again when it died."""
-        async with asyncio.timeout(seconds):
-            while not true():
-                await self.check()
-                await asyncio.sleep(STEP)
+
+        async def check():
+            if true():
+                return True
+            await self.check()
+            return False
+
+        await waiting.until(check, seconds=seconds, interval=STEP)
 
     async def sleep(self, seconds):
         """Let time pass."""

@@ -19,6 +19,8 @@ from edgekube.testing.board import FakeBoard
 from edgekube.testing.network import MemoryPodNetwork
 from edgekube.testing.runtime import FakeMachine, FakeRuntime
 from edgekube.transport.base import Disconnected
+from tests.support import waiting
+from tests.support.pods import pod_manifest
 
 EPOCH = 1_700_000_000.0
 
@@ -181,9 +183,7 @@ class Rig:
 
     async def until(self, true, seconds=30.0):
         """Wait (in virtual time) until `true()`; TimeoutError after that many seconds."""
-        async with asyncio.timeout(seconds):
-            while not true():
-                await asyncio.sleep(0.05)
+        await waiting.until(true, seconds=seconds, interval=0.05)
 
     def containers(self, *, name=None):
         found = [c.info for c in self.machine.containers.values()]
@@ -192,11 +192,9 @@ class Rig:
 
 def make_pod(spec=None, *, name="web", uid="uid-web", **meta):
     """Return a pod from its JSON form; one sleeping container unless told otherwise."""
-    container = {"name": "main", "image": "fake/sleep", "imagePullPolicy": "IfNotPresent"}
-    tree = {
-        "metadata": {"name": name, "namespace": "default", "uid": uid, "generation": 1, **meta},
-        "spec": {"nodeName": "pi", "restartPolicy": "Always", "containers": [container], **(spec or {})},
-    }
+    spec = {"nodeName": "pi", "restartPolicy": "Always", **(spec or {})}
+    meta = {"namespace": "default", "uid": uid, "generation": 1, **meta}
+    tree = pod_manifest(name, spec, with_kind=False, **meta)
     for item in (*tree["spec"]["containers"], *tree["spec"].get("initContainers", ())):
         item.setdefault("image", "fake/sleep")
         item.setdefault("imagePullPolicy", "IfNotPresent")

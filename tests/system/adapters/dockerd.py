@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.e2e.harness import eventually
 from tests.support.runtime.machine import PodmanMachine
+from tests.support.waiting import eventually
 
 PROGRAMS = Path(sys.prefix, "docker", "usr")
 

@@ -10,7 +10,8 @@ import pytest
 
 from edgekube.lab.lab import PROGRAM
 from edgekube.network import netns
-from tests.support.e2e.harness import IMAGE, eventually, running_lab
+from tests.support.e2e.harness import IMAGE, running_lab
+from tests.support.waiting import eventually
 from tests.system.adapters import dockerd
 from tests.system.adapters.aws import REGION, ZONE, running_aws
 

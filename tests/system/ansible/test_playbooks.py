@@ -12,11 +12,12 @@ import pytest
 import yaml
 
 from edgekube.lab import demo
-from tests.support.e2e.harness import IMAGE, eventually
+from tests.support.e2e.harness import IMAGE
 from tests.support.machines.bundles import bundle_of, current_package, previous_package
 from tests.support.machines.images import RUNTIME, Image
 from tests.support.machines.laptop import Laptop, invocation, version_of
 from tests.support.machines.nspawn import BOOT_ID, PASSWORD, Lan, Machine
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(3600)
 

@@ -10,8 +10,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from edgekube.lib import pki
 from tests.support.client_fixtures import _others_leftovers
-from tests.support.e2e.harness import eventually, running_cluster
+from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import volume_user
+from tests.support.waiting import eventually
 
 __all__ = ["_others_leftovers"]
 

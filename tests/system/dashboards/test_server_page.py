@@ -9,7 +9,8 @@ from contextlib import ExitStack
 import pytest
 
 from edgekube.config.node_options import SHARED_DISK
-from tests.support.e2e.harness import BIN, IMAGE, eventually, running_lab
+from tests.support.e2e.harness import BIN, IMAGE, running_lab
+from tests.support.waiting import eventually
 from tests.system.dashboards.browser import chromium, expect, go, inspect, visit
 
 pytestmark = pytest.mark.timeout(600)

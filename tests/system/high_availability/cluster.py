@@ -11,7 +11,8 @@ from edgekube.client import kubeconfig
 from edgekube.config.paths import SERVERS_PATH
 from edgekube.lab.topology import virtual_ip
 from edgekube.network import netns
-from tests.support.e2e.harness import BIN, IMAGE, eventually
+from tests.support.e2e.harness import BIN, IMAGE
+from tests.support.waiting import eventually
 
 CORE = "/api/v1/namespaces/default"
 NODE_PORT = 30080

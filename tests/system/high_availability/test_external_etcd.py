@@ -8,7 +8,8 @@ from edgekube.ha.etcd_process import EtcdOptions, command
 from edgekube.lab import Lab, LabOptions
 from edgekube.lib import pki
 from edgekube.store.etcd.client import TlsFiles
-from tests.support.e2e.harness import BIN, LabCluster, eventually
+from tests.support.e2e.harness import BIN, LabCluster
+from tests.support.waiting import eventually
 from tests.system.high_availability.cluster import Masters
 from tests.system.high_availability.workload import MAPS, revision_of
 

@@ -13,7 +13,8 @@ import psutil
 import pytest
 
 from edgekube.config.paths import SERVERS_PATH
-from tests.support.e2e.harness import BIN, eventually, running_lab
+from tests.support.e2e.harness import BIN, running_lab
+from tests.support.waiting import eventually
 from tests.system.high_availability.cluster import CORE, Masters, Refused
 from tests.system.high_availability.workload import LEASES, MAPS, revision_of
 

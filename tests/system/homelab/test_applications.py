@@ -13,9 +13,10 @@ import pytest
 from edgekube.lib.formats import yaml
 from edgekube.machine import sandbox
 from edgekube.machine.up import up
-from tests.support.e2e.harness import eventually, running_cluster
+from tests.support.e2e.harness import running_cluster
 from tests.support.e2e.manifests import STAY, claimed_volume, plugin, sleeper, volume_user
 from tests.support.paths import REPO_ROOT
+from tests.support.waiting import eventually
 from tests.system.homelab.stand_ins import COLLECT, write_image, write_stand_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

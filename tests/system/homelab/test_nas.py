@@ -8,9 +8,10 @@ import pytest
 from edgekube.config.options import UpOptions
 from edgekube.lab import demo
 from edgekube.machine.up import up
-from tests.support.e2e.harness import Cluster, eventually
+from tests.support.e2e.harness import Cluster
 from tests.support.e2e.manifests import STAY, claimed_volume, plugin, volume_user
 from tests.support.helm import find_helm
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500), pytest.mark.vm]
 

@@ -14,9 +14,9 @@ from random import Random
 
 import pytest
 
-from tests.support.e2e.harness import eventually
 from tests.support.e2e.traffic_sources import Place
 from tests.support.e2e.two_sites import ALL, two_sites
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

@@ -4,7 +4,7 @@ import time
 
 import psutil
 
-from tests.support.e2e.harness import eventually
+from tests.support.waiting import eventually
 
 
 def seconds_until(check, what, *, seconds=200):

@@ -5,8 +5,9 @@ import time
 
 import pytest
 
-from tests.support.e2e.harness import BIN, IMAGE, eventually, running_lab
+from tests.support.e2e.harness import BIN, IMAGE, running_lab
 from tests.support.simulated_cluster import template
+from tests.support.waiting import eventually
 from tests.system.offline.observations import processes, seconds_until
 
 pytestmark = pytest.mark.timeout(900)

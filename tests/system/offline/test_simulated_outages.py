@@ -126,7 +126,7 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
                 and not barn.link.unconfirmed
             )
 
-        await until(has_converged, 400)
+        await until(has_converged, seconds=400)
         print(f"\n{dict(broker.counts)}, {len(barn.starts)} starts, converged after {now() - begun:.0f} s")
         assert barn.running("steady") == before
         assert len(set(barn.starts)) == len(barn.starts)

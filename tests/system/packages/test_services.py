@@ -15,6 +15,7 @@ from tests.support.machines import cgroups
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.nspawn import Lan
 from tests.support.paths import REPO_ROOT
+from tests.support.pods import pod_manifest
 
 pytestmark = pytest.mark.timeout(1200)
 SCREEN = "script -qc 'agetty --show-issue' /dev/null"
@@ -173,12 +174,7 @@ class TestInstalled:
                 "terminationGracePeriodSeconds": 3600,
                 "volumes": [{"name": "notes", "hostPath": {"path": "/srv"}}],
             }
-            return {
-                "apiVersion": "v1",
-                "kind": "Pod",
-                "metadata": {"name": name, "namespace": "kube-system"},
-                "spec": spec,
-            }
+            return pod_manifest(name, spec, namespace="kube-system")
 
         sidecar = container("sidecar", ":", restartPolicy="Always")
         apply(

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from edgekube.config.node_options import SHARED_DISK
 from edgekube.config.paths import AgentPaths
 from edgekube.lab.lab import IDLE, PROGRAM
-from tests.support.e2e.harness import LabCluster, eventually
+from tests.support.e2e.harness import LabCluster
+from tests.support.waiting import eventually
 
 SERVER = "https://10.50.0.2:6443"
 

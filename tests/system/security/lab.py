@@ -1,7 +1,7 @@
 """Helpers that run pods in the attacked lab and measure the server's memory."""
 
-from tests.support.e2e.harness import eventually
 from tests.support.e2e.manifests import sleeper
+from tests.support.waiting import eventually
 
 
 def run_pod(cluster, space, name, node, **more):

@@ -6,7 +6,8 @@ import os
 import pytest
 
 from edgekube.lab import Lab, LabOptions, demo
-from tests.support.e2e.harness import IMAGE, eventually, free_port
+from tests.support.e2e.harness import IMAGE, free_port
+from tests.support.waiting import eventually
 from tests.system.security.join_lab import SERVER, Site
 
 pytestmark = [

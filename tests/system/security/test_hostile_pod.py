@@ -9,8 +9,8 @@ import pytest
 from edgekube.lib.architecture import goarch
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.runtime.image_archive import ArchiveEntry, _busybox, _tar
-from tests.support.e2e.harness import eventually
 from tests.support.e2e.manifests import IMAGE
+from tests.support.waiting import eventually
 from tests.system.security.lab import server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]

@@ -24,7 +24,8 @@ from edgekube.joining.server.quota import MAX_WAITING
 from edgekube.lab import Lab, LabOptions, demo
 from edgekube.lib import pki
 from edgekube.security.join_tokens import JoinToken
-from tests.support.e2e.harness import eventually, free_port
+from tests.support.e2e.harness import free_port
+from tests.support.waiting import eventually
 from tests.system.security.join_lab import SERVER, Site
 from tests.system.security.lab import run_pod, server_memory
 

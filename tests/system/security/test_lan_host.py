@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.support.e2e.harness import eventually
+from tests.support.waiting import eventually
 from tests.system.security.lab import server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]

@@ -15,6 +15,7 @@ from edgekube.store.memory import MemoryStore
 from tests.support.apiserver.api import ADMIN, JOE, Api, running
 from tests.support.apiserver.extension_server import extended, wardle  # noqa: F401 - fixtures
 from tests.support.apiserver.webhook_server import judge  # noqa: F401 - a fixture
+from tests.support.pods import pod_manifest
 
 
 @pytest.fixture(scope="session")
@@ -81,12 +82,9 @@ def start() -> Any:
 @pytest.fixture
 def pod() -> Any:
     def make(name: str, **spec: Any) -> dict[str, Any]:
-        return {
-            "apiVersion": "v1",
-            "kind": "Pod",
-            "metadata": {"name": name, "labels": {"app": name}},
-            "spec": {"containers": [{"name": "c", "image": "localhost/x:1"}], **spec},
-        }
+        return pod_manifest(
+            name, spec, container={"name": "c", "image": "localhost/x:1"}, labels={"app": name}
+        )
 
     return make
 

@@ -14,6 +14,7 @@ from edgekube.apiserver.serving import listener
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.lib import pki
+from tests.support import waiting
 
 pytestmark = pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
 STRANGERS = 128
@@ -78,8 +79,7 @@ class Server:
         return Client(self.sockets.enter_context(sock))
 
     async def until(self, condition):
-        while not condition():
-            await asyncio.sleep(0)
+        await waiting.until(condition, seconds=None, interval=0)
 
     async def run(self, scenario):
         serving = asyncio.create_task(Listener(Echo, self.limits).run([self.listening], self.context))

@@ -8,6 +8,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.typed import Client
 from edgekube.control.events import BURST, MAX_SIMILAR, QUEUE_SIZE, EventBroadcaster
+from tests.support.pods import build_pod
 
 POD = core_v1.Pod(
     metadata=meta_v1.ObjectMeta(name="web", namespace="default", uid="u1"), spec=core_v1.PodSpec()
@@ -15,9 +16,7 @@ POD = core_v1.Pod(
 
 
 def pod(name):
-    return core_v1.Pod(
-        metadata=meta_v1.ObjectMeta(name=name, namespace="default", uid=name), spec=core_v1.PodSpec()
-    )
+    return build_pod(name, {"containers": []}, namespace="default", uid=name)
 
 
 class Time:

@@ -6,6 +6,7 @@ from itertools import count
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.errors import Conflict, NotFound
 from edgekube.api.kinds import apps_v1 as apps
@@ -19,6 +20,8 @@ from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import ControllerOptions
 from edgekube.lib.clock import format_time
 from edgekube.scheduler.scheduler import Scheduler
+from tests.support import waiting
+from tests.support.pods import build_pod
 
 
 class Make:
@@ -107,11 +110,9 @@ class Make:
             ),
         )
         meta = {"labels": {"app": "web"}, **meta}
-        return core_v1.Pod(
-            metadata=self.meta(name, owner=owner, created=created, **meta),
-            spec=core_v1.PodSpec(containers=(core_v1.Container(name="web", image="web:1"),), node_name=node),
-            status=core_v1.PodStatus(phase=phase, conditions=conditions, container_statuses=statuses),
-        )
+        status = core_v1.PodStatus(phase=phase, conditions=conditions, container_statuses=statuses)
+        pod = build_pod(name, {"nodeName": node}, container={"name": "web", "image": "web:1"}, status=status)
+        return replace(pod, metadata=self.meta(name, owner=owner, created=created, **meta))
 
     def node(self, name, *, conditions=(("Ready", "True"),), taints=(), **fields):
         spec = {k: fields.pop(k) for k in ("pod_cidr", "pod_cidrs") if k in fields}
@@ -215,10 +216,7 @@ class World:
 
     async def eventually(self, check):
         """Wait until the async `check` returns something true, and return it."""
-        async with asyncio.timeout(20):
-            while not (found := await check()):
-                await asyncio.sleep(0.01)
-            return found
+        return await waiting.until(check, seconds=20, interval=0.01)
 
     async def quiet(self, seconds=0.3):
         """Wait until nothing is written any more; return what was."""

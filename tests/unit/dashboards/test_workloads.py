@@ -19,6 +19,7 @@ from edgekube.dashboards.pod_failures import WorkloadKey
 from edgekube.dashboards.workload_plan import ObservedWorkload, plan_problem
 from edgekube.lib.clock import format_time
 from tests.support.kubeconfig import write_kubeconfig
+from tests.support.pods import pod_manifest
 
 NOW = 1_800_000_000
 META = {"name": "web", "namespace": "shop", "uid": "owner", "creationTimestamp": format_time(NOW - 20)}
@@ -28,15 +29,20 @@ TEMPLATE = {"selector": {}, "template": {"spec": {"containers": []}}}
 def pod(*, ago=20, ready=False, node="n1", conditions=(), volumes=(), **container):
     since = format_time(NOW - ago)
     status = {"name": "main", "image": "", "imageID": "", "ready": ready, "restartCount": 0, **container}
-    return {
-        "metadata": {"name": "web-1", "namespace": "shop", "uid": "pod", "creationTimestamp": since},
-        "spec": {"nodeName": node, "containers": [{"name": "main", "image": "web:1"}], "volumes": volumes},
-        "status": {
+    return pod_manifest(
+        "web-1",
+        {"nodeName": node, "volumes": volumes},
+        container={"image": "web:1"},
+        status={
             "phase": "Running",
             "conditions": [{"type": "Ready", "status": str(ready), "lastTransitionTime": since}, *conditions],
             "containerStatuses": [status],
         },
-    }
+        with_kind=False,
+        namespace="shop",
+        uid="pod",
+        creationTimestamp=since,
+    )
 
 
 def waiting(reason, message=""):

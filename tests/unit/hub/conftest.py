@@ -18,7 +18,9 @@ from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import decode
 from edgekube.transport.wire import MessageKind, Objects
-from tests.support.hub.world import TOPICS, running
+from tests.support.hub.world import TOPICS
+from tests.support.pods import build_pod
+from tests.support.tasks import running
 
 
 def certify(node, request):
@@ -95,16 +97,8 @@ class World:
         )
 
     async def pod(self, name, node="n1", *, spec=None, **meta):
-        fields = {
-            "containers": [{"name": "main", "image": "localhost/x"}],
-            "nodeName": node,
-            "terminationGracePeriodSeconds": 5,
-            **(spec or {}),
-        }
-        obj = core_v1.Pod(
-            metadata=meta_v1.ObjectMeta(name=name, namespace="default", **meta),
-            spec=msgspec.convert(fields, core_v1.PodSpec),
-        )
+        spec = {"nodeName": node, "terminationGracePeriodSeconds": 5, **(spec or {})}
+        obj = build_pod(name, spec, container={"image": "localhost/x"}, namespace="default", **meta)
         return await self.client.create(core.PODS, obj)
 
     async def config_map(self, name, **data):

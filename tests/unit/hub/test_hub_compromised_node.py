@@ -19,7 +19,7 @@ from edgekube.transport.sequence import SequenceSender
 from edgekube.transport.tunnel_messages import TunnelRequest
 from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resync, UsedServices
 from tests.support.hub.objects import node_object, node_of
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.attack("stolen board", "reports what is not its own")
 

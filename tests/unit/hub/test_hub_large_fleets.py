@@ -13,7 +13,8 @@ from edgekube.lib.rate_limit import FloodGate, TokenBucket
 from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport, MessageKind
 from tests.support.hub.objects import POD_A, RUNNING, node_object, node_of
-from tests.support.hub.world import TOPICS, until
+from tests.support.hub.world import TOPICS
+from tests.support.waiting import until
 
 
 async def test_reports_of_one_moment_are_one_message(world):

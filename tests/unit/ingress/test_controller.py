@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 
 import pytest
 
@@ -16,6 +17,7 @@ from edgekube.control.informer import Informers
 from edgekube.ingress.controller import IngressController
 from edgekube.ingress.external_names import ExternalNames
 from edgekube.ingress.refusals import RefusedIngresses
+from tests.support import waiting
 from tests.support.ingress.certificates import GOOD, with_pass_phrase
 from tests.support.ingress.objects import encoded, ingress, rule, to, world
 
@@ -75,10 +77,7 @@ async def proxy(api_carrier, monkeypatch):
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def until(check):
-    while not (found := await check()):
-        await asyncio.sleep(0.01)
-    return found
+until = partial(waiting.until, seconds=None, interval=0.01)
 
 
 @pytest.mark.attack("user", "stops a loop that serves all")

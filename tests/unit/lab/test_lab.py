@@ -4,7 +4,6 @@ import json
 import socket
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from edgekube.cli.main import run
 from edgekube.lab import Lab, LabError, LabOptions
 from edgekube.machine import sandbox
 from edgekube.machine.up import UpError
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 
@@ -43,13 +43,6 @@ def lab(tmp_path):
         made.down(keep=False)
 
 
-def until(check):
-    deadline = time.monotonic() + 20
-    while not check():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def answers(lab, tries=5, patience=10.0, target="client2"):
     """Seconds each answered try to connect took: a refusal is an answer."""
     line = [sys.executable, "-I", "-S", "-c", RTT, lab.address(target), str(tries), str(patience)]
@@ -77,7 +70,9 @@ def test_lans_reach_each_other_by_the_router_and_nothing_else(lab):
 
 
 def test_a_machine_knows_its_name(lab):
-    until(lambda: lab.run("client2", ["hostname"]).stdout.strip() == "client2")
+    eventually(
+        lambda: lab.run("client2", ["hostname"]).stdout.strip() == "client2", seconds=20, interval=0.02
+    )
 
 
 def test_a_link_goes_down_and_up_and_stays_so_over_a_power_cut(lab):

@@ -4,12 +4,12 @@ import os
 import signal
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
 
 from edgekube.machine import sandbox
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 
@@ -26,13 +26,6 @@ def machine(tmp_path):
     yield made
     sandbox.cut_power(made.run_dir, made.name)
     sandbox.stop(made.run_dir, made.name)
-
-
-def until(check):
-    deadline = time.monotonic() + 20
-    while not check():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def pid_namespaces():
@@ -59,7 +52,7 @@ def run(handle, *command):
 def test_it_has_its_own_network_processes_and_mounts(machine):
     before = mounts()
     handle = sandbox.start(machine)
-    until((machine.log_dir / "counter.log").exists)
+    eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
     assert "10.50.7.2/24" in run(handle, "ip", "-4", "address", "show", "eth0")
     assert run(handle, "ip", "route", "show", "default") == ""
     assert "sleep 1000" in run(handle, "ps", "ax")
@@ -71,20 +64,20 @@ def test_it_has_its_own_network_processes_and_mounts(machine):
 def test_a_dead_child_is_started_again(machine, tmp_path):
     handle = sandbox.start(machine)
     started = tmp_path / "started"
-    until(lambda: started.exists() and started.read_text().split())
+    eventually(lambda: started.exists() and started.read_text().split(), seconds=20, interval=0.02)
     run(handle, "kill", "-9", started.read_text().split()[0])
-    until(lambda: len(started.read_text().split()) == 2)
+    eventually(lambda: len(started.read_text().split()) == 2, seconds=20, interval=0.02)
 
 
 @pytest.mark.parametrize("end", [sandbox.stop, sandbox.cut_power])
 def test_it_ends_whole(machine, end):
     handle = sandbox.start(machine)
-    until((machine.log_dir / "counter.log").exists)
+    eventually((machine.log_dir / "counter.log").exists, seconds=20, interval=0.02)
     namespace = os.stat(f"/proc/{handle.pid}/ns/pid").st_ino
     end(machine.run_dir, machine.name)
     assert sandbox.find(machine.run_dir, machine.name) is None
 
-    until(lambda: namespace not in pid_namespaces())
+    eventually(lambda: namespace not in pid_namespaces(), seconds=20, interval=0.02)
 
 
 def test_a_reused_pid_is_not_taken_for_the_machine(machine):

@@ -7,6 +7,7 @@ import pytest
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.node_info import pod_info
+from tests.support.pods import build_pod
 
 
 class Make:
@@ -41,14 +42,15 @@ class Make:
                 ),
             )
         status = core_v1.PodStatus(phase=spec.pop("phase", "Pending"))
-        meta = meta_v1.ObjectMeta(
-            name=name,
+        return build_pod(
+            name,
+            {"containers": containers, **spec},
+            status=status,
             namespace=namespace,
             uid=f"uid-{next(self._uids)}",
             labels=labels or {"app": "web"},
             owner_references=owners,
         )
-        return core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=containers, **spec), status=status)
 
     def info(self, *args, **kwargs):
         return pod_info(self.pod(*args, **kwargs))

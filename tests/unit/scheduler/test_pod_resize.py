@@ -1,11 +1,10 @@
 """What pods count for while they are being resized."""
 
-import msgspec
 import pytest
 
-from edgekube.api.types import core_v1
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.pod_resize import resources_changed
+from tests.support.pods import build_pod
 
 
 def pod(asked, allocated=None, actual=None, reason="", generation=2):
@@ -15,20 +14,16 @@ def pod(asked, allocated=None, actual=None, reason="", generation=2):
             "allocatedResources": {"cpu": allocated},
             "resources": {"requests": {"cpu": actual or allocated}},
         }
-    tree = {
-        "metadata": {"name": "web", "namespace": "default", "uid": "u", "generation": generation},
-        "spec": {
-            "nodeName": "n",
-            "containers": [{"name": "main", "resources": {"requests": {"cpu": asked, "memory": "1Gi"}}}],
-        },
-        "status": {
-            "containerStatuses": [status],
-            "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]
-            if reason
-            else [],
-        },
-    }
-    return msgspec.convert(tree, core_v1.Pod)
+    conditions = [{"type": "PodResizePending", "status": "True", "reason": reason}] if reason else []
+    return build_pod(
+        "web",
+        {"nodeName": "n"},
+        container={"resources": {"requests": {"cpu": asked, "memory": "1Gi"}}},
+        status={"containerStatuses": [status], "conditions": conditions},
+        namespace="default",
+        uid="u",
+        generation=generation,
+    )
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.e2e.harness import eventually
+from tests.support.waiting import eventually
 from tests.system.chaos import programs
 from tests.system.chaos.checker import PROMISES, Entry, Evidence, read_ledger, violations
 

@@ -1,6 +1,7 @@
 """One transport over several brokers, and several stream gateways at one."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -11,6 +12,7 @@ from edgekube.transport.base import STDIN, Disconnected, Message, StreamClosed, 
 from edgekube.transport.multi_broker import MultiBrokerTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
+from tests.support import waiting
 
 TOPICS = Topics("c")
 
@@ -22,9 +24,7 @@ async def start():
     await drop(*tasks)
 
 
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0)
+until = partial(waiting.until, seconds=None, interval=0)
 
 
 def over(brokers, name, will=None, **options):

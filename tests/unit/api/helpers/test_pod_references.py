@@ -10,6 +10,7 @@ from edgekube.api.helpers.pod_references import (
 )
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from tests.support.pods import build_pod
 
 SECRET = {"name": "secret"}
 VOLUMES_WITH_CREDENTIALS = {
@@ -27,7 +28,7 @@ CLAIM = {"namespace": "apps", "name": "data"}
 
 
 def pod_with(**spec):
-    return msgspec.convert({"metadata": {"name": "web"}, "spec": {"containers": [], **spec}}, core_v1.Pod)
+    return build_pod("web", {"containers": [], **spec})
 
 
 def volume_with(**spec):

@@ -11,6 +11,7 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.patch import strategic_patch
 from edgekube.api.patch.patch_meta import PatchMeta
 from edgekube.api.schema import Schemas
+from tests.support.pods import pod_manifest
 
 
 @cache
@@ -42,7 +43,7 @@ def scramble(tree):
 
 
 def pod(*containers, **spec):
-    return {"metadata": {"name": "p"}, "spec": {"containers": list(containers), **spec}}
+    return pod_manifest("p", {"containers": list(containers), **spec}, with_kind=False)
 
 
 A, B, C = ({"name": name, "image": f"{name}:1"} for name in "abc")

@@ -21,6 +21,7 @@ from edgekube.apiserver.cache.watcher_index import WatcherIndex
 from edgekube.store.base import Compacted, Record, StoreUnavailable
 from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
+from tests.support.pods import pod_manifest
 
 PODS = "/registry/pods/"
 SELECTABLE = {
@@ -32,19 +33,11 @@ SELECTABLE = {
 
 
 def pod(name, namespace="default", *, labels=None, node="", phase="", **spec):
-    metadata = {
-        "name": name,
-        "namespace": namespace,
-        "uid": f"uid-{name}",
-        **({"labels": labels} if labels else {}),
-    }
-    tree = {
-        "kind": "Pod",
-        "apiVersion": "v1",
-        "metadata": metadata,
-        "spec": {**({"nodeName": node} if node else {}), **spec},
-    }
-    return msgspec.json.encode(tree | ({"status": {"phase": phase}} if phase else {}))
+    metadata = {"namespace": namespace, "uid": f"uid-{name}", **({"labels": labels} if labels else {})}
+    spec = {**({"nodeName": node} if node else {}), **spec}
+    return msgspec.json.encode(
+        pod_manifest(name, spec, status={"phase": phase} if phase else None, **metadata)
+    )
 
 
 class World:

@@ -4,6 +4,7 @@ import asyncio
 import ipaddress
 import random
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -19,6 +20,7 @@ from edgekube.apiserver.ipallocator.allocator import (
 )
 from edgekube.apiserver.ipallocator.service_cidrs import in_use
 from edgekube.store.memory import MemoryStore
+from tests.support import waiting
 from tests.support.apiserver.api import JOE
 
 SERVICES = "/api/v1/namespaces/default/services"
@@ -36,12 +38,7 @@ def balancer(name, **spec):
     return service(name, type="LoadBalancer", **spec)
 
 
-async def until(check):
-    for _ in range(600):
-        if found := await check():
-            return found
-        await asyncio.sleep(0.05)
-    raise AssertionError("it did not come to be")
+until = partial(waiting.until, seconds=30, interval=0.05)
 
 
 async def owners(api):

@@ -9,6 +9,7 @@ from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUMES, PODS, 
 from edgekube.apiserver.printers import PRINTERS, printer_of
 from edgekube.lib.clock import format_time
 from edgekube.lib.formats.duration import format_age
+from tests.support.pods import pod_manifest
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -45,18 +46,17 @@ def test_ages(seconds, text):
 def pod(*states, phase="Running", inits=(), meta=None, **status):
     containers = [{"name": f"c{n}"} for n in range(len(states))]
     found = [{"name": f"c{n}", "restartCount": 0, **state} for n, state in enumerate(states)]
-    return {
-        "metadata": {"name": "p", "creationTimestamp": ago(minutes=5), **(meta or {})},
-        "spec": {"containers": containers, "initContainers": [{"name": f"i{n}"} for n in range(len(inits))]},
-        "status": {
-            "phase": phase,
-            "containerStatuses": found,
-            "initContainerStatuses": [
-                {"name": f"i{n}", "restartCount": 0, **state} for n, state in enumerate(inits)
-            ],
-            **status,
-        },
+    spec = {"containers": containers, "initContainers": [{"name": f"i{n}"} for n in range(len(inits))]}
+    status = {
+        "phase": phase,
+        "containerStatuses": found,
+        "initContainerStatuses": [
+            {"name": f"i{n}", "restartCount": 0, **state} for n, state in enumerate(inits)
+        ],
+        **status,
     }
+    metadata = {"name": "p", "creationTimestamp": ago(minutes=5), **(meta or {})}
+    return pod_manifest(spec=spec, status=status, with_kind=False, **metadata)
 
 
 RUNNING = {"ready": True, "state": {"running": {}}}

@@ -21,6 +21,7 @@ from edgekube.controllers.nodes.lifecycle import ALL, NodeLifecycleReconciler, b
 from edgekube.controllers.nodes.taint_eviction import TaintEvictionReconciler
 from edgekube.controllers.pod_gc import PodGcReconciler
 from edgekube.lib.clock import format_micro_time
+from tests.support import waiting
 
 
 class Lab:
@@ -186,9 +187,7 @@ async def test_the_loop_finds_out_by_itself(api_client):
         await lab.node(name)
 
     async def eventually(check):
-        async with asyncio.timeout(20):
-            while not await check():
-                await asyncio.sleep(0.01)
+        await waiting.until(check, seconds=20, interval=0.01)
 
     async def known():
         leases = [lease.metadata.name for lease in informers.of(coordination.LEASES)]

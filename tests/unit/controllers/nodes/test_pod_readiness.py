@@ -77,13 +77,13 @@ async def test_workloads_count_no_pod_of_an_offline_node_until_it_reconnects(clu
     assert barn.name in cluster.hub.summaries.by_node and cluster.hub.summaries.current("barn")
 
     barn.cut_off()
-    await until(lambda: counts() == {0}, 5)
+    await until(lambda: counts() == {0}, seconds=5)
     assert printed(cluster.pods("web")[0]) == ["0/1", "NodeNotReady"]
     assert cluster.hub.summaries.current("barn") is None
     assert ready_endpoints(barn.link.cache.endpoint_slices) == 1
 
     barn.reconnect()
-    await until(lambda: counts() == {1}, 4)
+    await until(lambda: counts() == {1}, seconds=4)
     assert printed(cluster.pods("web")[0]) == ["1/1", "Running"]
     assert cluster.hub.summaries.current("barn")
     assert barn.starts == starts
@@ -93,13 +93,13 @@ async def test_pods_become_ready_if_the_server_restarted_while_their_node_was_of
     barn = await cluster.add_board("barn")
     await deploy_web(cluster)
     barn.cut_off()
-    await until(lambda: not cluster.ready(), 5)
+    await until(lambda: not cluster.ready(), seconds=5)
     await end(cluster.tasks)
     cluster.start()
     await asyncio.sleep(5)
     assert cluster.pods() and not cluster.ready()
     barn.reconnect()
-    await until(cluster.ready, 4)
+    await until(cluster.ready, seconds=4)
     assert len(barn.starts) == 1
 
 
@@ -108,7 +108,7 @@ async def test_pod_of_a_rebooted_node_is_not_ready_before_its_probe_passes(clust
     probe = {"exec": {"command": ["true"]}, "initialDelaySeconds": 20}
     await deploy_web(cluster, containers=[{"name": "main", "image": "fake/sleep", "readinessProbe": probe}])
     barn.cut_off()
-    await until(lambda: not cluster.ready(), 5)
+    await until(lambda: not cluster.ready(), seconds=5)
     seen = record_readiness(cluster)
     await barn.reboot()
     barn.reconnect()
@@ -133,7 +133,7 @@ async def test_restarts_of_the_server_and_the_agent_leave_pods_ready(cluster):
     assert set(seen) == {"True"}
 
     await barn.stop()
-    await until(lambda: not cluster.ready(), 60)
+    await until(lambda: not cluster.ready(), seconds=60)
 
 
 async def test_orderly_restart_of_the_broker_leaves_pods_ready(cluster):
@@ -157,7 +157,7 @@ async def test_orderly_restart_of_the_broker_leaves_pods_ready(cluster):
     assert set(seen) == {"True"}
 
     await restart_broker()
-    await until(lambda: not cluster.ready(), 70)
+    await until(lambda: not cluster.ready(), seconds=70)
 
 
 async def test_report_of_a_node_that_is_not_ready_does_not_make_a_pod_ready(cluster):
@@ -175,4 +175,4 @@ async def test_report_of_a_node_that_is_not_ready_does_not_make_a_pod_ready(clus
     await until(lambda: cluster.pods()[0].status.message == "changed")
     assert set(seen) == {"False"}
     assert ready_endpoints(barn.link.cache.endpoint_slices) == 1
-    await until(cluster.ready, 65)
+    await until(cluster.ready, seconds=65)

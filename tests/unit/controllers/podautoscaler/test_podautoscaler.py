@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from edgekube.api.edge.offline_policy import CUT_OFF, REPLACEABLE
 from edgekube.api.kinds import apps_v1 as apps
@@ -23,6 +24,7 @@ from edgekube.controllers.podautoscaler.replica_calculator import (
     calculate_replicas,
 )
 from edgekube.lib.clock import format_time
+from tests.support.pods import build_pod
 
 NOW = 100_000.0
 METRIC = v2.MetricStatus(type="Resource")
@@ -33,11 +35,9 @@ def pod(make, name, *, ready=True, phase="Running", request="1000m", started=NOW
         type="Ready", status=str(ready), last_transition_time=format_time(started + 10)
     )
     resources = core_v1.ResourceRequirements(requests={"cpu": request} if request else {})
-    return core_v1.Pod(
-        metadata=make.meta(name, **meta),
-        spec=core_v1.PodSpec(containers=(core_v1.Container(name="c", resources=resources),)),
-        status=core_v1.PodStatus(phase=phase, conditions=(condition,), start_time=format_time(started)),
-    )
+    status = core_v1.PodStatus(phase=phase, conditions=(condition,), start_time=format_time(started))
+    made = build_pod(name, container={"name": "c", "resources": resources}, status=status)
+    return replace(made, metadata=make.meta(name, **meta))
 
 
 def sample(amount, ago=30.0):

@@ -7,6 +7,7 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from tests.support.pods import build_pod
 
 QUOTA = Key("default", "q")
 
@@ -44,8 +45,7 @@ async def test_a_finished_pod_frees_its_share(world):
     container = core_v1.Container(name="c", image="web:1")
 
     def pod(name):
-        meta = meta_v1.ObjectMeta(name=name, namespace="default")
-        return core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=(container,)))
+        return build_pod(name, {"containers": [container]}, namespace="default")
 
     await world.client.create(core.PODS, pod("a"))
     await used(world, pods="1")

@@ -22,8 +22,10 @@ from edgekube.proxy.dns.server import DnsServer
 from edgekube.proxy.services import usage as service_usage
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryServiceRules
-from tests.support.hub.world import TOPICS, running, until
+from tests.support.hub.world import TOPICS
 from tests.support.network.dns_server import PORT, loopback
+from tests.support.tasks import running
+from tests.support.waiting import until
 
 WEB = Key("default", "web")
 MANY = range(1, 41)

@@ -16,7 +16,7 @@ from edgekube.hub.downlink.policy_resolver import NetworkPolicyResolver
 from edgekube.node_state.network_policy import PEER_SLICES_PATH, PeerQuery, peer_queries, selects
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import MessageKind
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 TOPICS = Topics("c")
 POLICY = "networking.k8s.io/v1/networkpolicies/default/"

@@ -10,7 +10,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import MessageKind
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 TOPICS = Topics("c")
 POD_A = Key("default", "a")

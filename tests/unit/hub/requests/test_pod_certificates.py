@@ -19,8 +19,8 @@ from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import PodCertificateOrder
-from tests.support.hub.world import until
 from tests.support.pod_signer import SIGNER, authority, issued, verdict
+from tests.support.waiting import until
 
 CERTIFICATE = {
     "podCertificate": {"signerName": SIGNER, "keyType": "ECDSAP256", "credentialBundlePath": "both"}

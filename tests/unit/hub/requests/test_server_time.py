@@ -9,7 +9,8 @@ import pytest
 from edgekube.board.clock import FakeClock
 from edgekube.node.time_sync import TimeSync, plan
 from edgekube.transport.wire import ServerTime
-from tests.support.hub.world import running, until
+from tests.support.tasks import running
+from tests.support.waiting import until
 
 DAY = 86400
 

@@ -8,7 +8,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.static_pods.manifest import read_manifest
 from tests.support.hub.objects import node_object
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 KEY = Key("default", "web-n1")
 RUNNING = core_v1.PodStatus(phase="Running", pod_ip="10.0.0.1")

@@ -7,7 +7,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.hub.uplink.node_reports import AGENT_LABELS, MAX_TAINTS
 from tests.support.hub.objects import node_object
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 
 async def test_taints_are_taken_from_the_first_report_only(world):

@@ -31,7 +31,7 @@ from edgekube.transport.wire import (
     StatsReport,
 )
 from tests.support.hub.objects import POD_A, RUNNING, node_object, node_of
-from tests.support.hub.world import until
+from tests.support.waiting import until
 
 TOPICS = Topics("c")
 

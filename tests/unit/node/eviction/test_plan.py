@@ -18,6 +18,7 @@ from edgekube.node.eviction.rank import ContainerUse, PodUse, exceeded_limit, me
 from edgekube.node.eviction.signals import observations, volumes_of
 from edgekube.node.status.allocatable import allocatable_resources
 from tests.support.node.rig import USAGE
+from tests.support.pods import build_pod
 
 MI = 1 << 20
 GI = 1 << 30
@@ -32,21 +33,9 @@ def memory(available):
 
 
 def pod(name, *, requests=None, priority=0, limits=None, volumes=(), **meta):
-    tree = {
-        "metadata": {"name": name, "namespace": "default", "uid": f"uid-{name}", **meta},
-        "spec": {
-            "priority": priority,
-            "containers": [
-                {
-                    "name": "main",
-                    "image": "x",
-                    "resources": {"requests": requests or {}, "limits": limits or {}},
-                }
-            ],
-            "volumes": list(volumes),
-        },
-    }
-    return msgspec.convert(tree, core_v1.Pod)
+    container = {"image": "x", "resources": {"requests": requests or {}, "limits": limits or {}}}
+    meta = {"namespace": "default", "uid": f"uid-{name}", **meta}
+    return build_pod(name, {"priority": priority, "volumes": list(volumes)}, container=container, **meta)
 
 
 def use(of, *, memory=0, disk=0, inodes=0, pids=0, volumes=None):

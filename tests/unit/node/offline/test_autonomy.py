@@ -40,14 +40,14 @@ async def test_cron_jobs_run_once_a_time_through_absence_boot_and_return(cluster
     assert len(barn.link.cache.policies) == 1, "it would run unprotected"
     # Nobody notices at first, and the server makes a Job that does not arrive.
     cluster.broker.drops = lambda message: "/barn/" in message.topic
-    await until(lambda: len(barn.starts) == 2, 100)
+    await until(lambda: len(barn.starts) == 2, seconds=100)
     cluster.broker.drops = lambda _message: False
     barn.cut_off()
     await asyncio.sleep(10)
     await barn.reboot()
-    await until(lambda: len(barn.starts) == 4, 130)
+    await until(lambda: len(barn.starts) == 4, seconds=130)
     barn.reconnect()
-    await until(lambda: len(barn.starts) == 5, 70)
+    await until(lambda: len(barn.starts) == 5, seconds=70)
     await asyncio.sleep(10)
     first = minutes(barn)[0]
     assert minutes(barn) == list(range(first, first + 5))

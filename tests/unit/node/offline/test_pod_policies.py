@@ -29,10 +29,10 @@ async def test_a_copy_runs_meanwhile_and_the_boards_own_pods_stay(cluster):
     house = await cluster.add_board("house")
     before = barn.running()
     barn.cut_off()
-    await until(lambda: cluster.ready() == ["house"], 90)
+    await until(lambda: cluster.ready() == ["house"], seconds=90)
     assert (len(cluster.pods()), len(house.running("web"))) == (5, 1)
     barn.reconnect()
-    await until(lambda: len(cluster.pods()) == 4 and not any(map(cut_off_reason, cluster.pods())), 90)
+    await until(lambda: len(cluster.pods()) == 4 and not any(map(cut_off_reason, cluster.pods())), seconds=90)
     assert (cluster.ready(), barn.running(), house.running()) == (["barn"] * 4, before, set())
 
 
@@ -46,10 +46,10 @@ async def test_a_pod_that_stops_has_ended_before_its_successor_starts(cluster):
     await asyncio.sleep(30)
     assert barn.running() == before, "renewals keep it, also over a restart of the agent"
     barn.cut_off()
-    await until(lambda: not barn.running(), 19)
+    await until(lambda: not barn.running(), seconds=19)
     assert not house.running()
     await barn.reboot()
-    await until(house.running, 90)
+    await until(house.running, seconds=90)
     assert {each.id for each in barn.containers()} == before, "no start without a lease"
     barn.reconnect()
     await until(lambda: barn.running() or not barn.containers())
@@ -63,7 +63,7 @@ async def test_a_pod_that_stopped_goes_on_if_the_board_is_back_in_time(cluster):
     barn.cut_off()
     await until(lambda: not barn.running())
     barn.reconnect()
-    await until(barn.running, 5)
+    await until(barn.running, seconds=5)
     assert cluster.pods()[0].metadata.uid == uid
 
 
@@ -74,7 +74,7 @@ async def test_no_pod_of_an_agent_that_cannot_fence_is_replaced(cluster):
     await cluster.add_board("house")
     await asyncio.sleep(25)
     barn.cut_off()
-    await until(lambda: cut_off_reason(cluster.pods()[0]) == "Pinned", 90)
+    await until(lambda: cut_off_reason(cluster.pods()[0]) == "Pinned", seconds=90)
 
 
 async def test_what_a_board_away_would_not_learn_is_refused(cluster):
@@ -100,7 +100,7 @@ async def test_a_flapping_link_is_ready_once_it_holds(cluster):
             seen.append(barn.condition()[1])
     assert seen == ["NodeStatusUnknown", "KubeletReady"] * 3 + ["NodeStatusUnknown"] + ["LinkFlapping"] * 7
     begun = now()
-    await until(lambda: barn.condition()[0] == "True", 65)
+    await until(lambda: barn.condition()[0] == "True", seconds=65)
     assert now() - begun > 50
 
 

@@ -2,17 +2,15 @@
 
 import pytest
 
-from edgekube.api.types import core_v1, meta_v1
 from edgekube.network.base import UNLIMITED, Bandwidth, NetworkError
 from edgekube.node.pod.bandwidth import EGRESS, INGRESS, bandwidth_of
+from tests.support.pods import build_pod
 
 
 def pod(*, host_network=False, **annotations):
     names = {"ingress": INGRESS, "egress": EGRESS}
-    return core_v1.Pod(
-        metadata=meta_v1.ObjectMeta(name="a", annotations={names[k]: v for k, v in annotations.items()}),
-        spec=core_v1.PodSpec(host_network=host_network),
-    )
+    annotations = {names[k]: v for k, v in annotations.items()}
+    return build_pod("a", {"containers": [], "hostNetwork": host_network}, annotations=annotations)
 
 
 @pytest.mark.parametrize(

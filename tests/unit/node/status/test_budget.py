@@ -48,7 +48,7 @@ async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cl
         10**6,
     ]
     await barn.annotate({DATA_BUDGET: None})
-    await until(lambda: "large" in barn.starts and barn.condition("OverBudget")[0] == "False", 20)
+    await until(lambda: "large" in barn.starts and barn.condition("OverBudget")[0] == "False", seconds=20)
 
 
 @pytest.mark.parametrize(("day", "flash"), [(100, 5100), (99, 5100), (101, 0), (50, 0)])

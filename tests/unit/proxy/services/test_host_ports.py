@@ -6,12 +6,13 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from edgekube.api.types import core_v1, meta_v1
+from edgekube.api.types import core_v1
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.services.host_ports import plan_host_ports
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
+from tests.support.pods import build_pod
 
 TCP = Transport.TCP
 UDP = Transport.UDP
@@ -19,12 +20,9 @@ PORT = Frontend(ANY_IPV4, TCP, 8080)
 
 
 def pod(*ports, name="web", uid="uid-web", address="", **spec) -> core_v1.Pod:
-    containers = (core_v1.Container(name="c", ports=tuple(core_v1.ContainerPort(**port) for port in ports)),)
-    return core_v1.Pod(
-        metadata=meta_v1.ObjectMeta(namespace="a", name=name, uid=uid),
-        spec=core_v1.PodSpec(node_name="here", containers=containers, **spec),
-        status=core_v1.PodStatus(pod_ip=address),
-    )
+    container = {"name": "c", "ports": [core_v1.ContainerPort(**port) for port in ports]}
+    spec = {"nodeName": "here", **spec}
+    return build_pod(name, spec, container=container, status={"podIP": address}, namespace="a", uid=uid)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.api import defaults, validation
 from edgekube.api.kinds.core_v1 import PODS
+from tests.support.pods import pod_manifest
 
 C = "spec.containers[0]"
 SPREAD = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway"}
@@ -14,7 +15,7 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 
 def pod(container=(), **spec):
     one = {"name": "c", "image": "x:1", **dict(container)}
-    tree = {"metadata": {"name": "p", "namespace": "default"}, "spec": {"containers": [one], **spec}}
+    tree = pod_manifest("p", spec, container=one, with_kind=False, namespace="default")
     defaults.apply(PODS, tree)
     return tree
 
