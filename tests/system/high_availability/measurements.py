@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from tests.support.e2e.harness import running_lab
-from tests.system.high_availability.cluster import Masters
+from tests.support.e2e.servers import Masters
 from tests.system.high_availability.workload import MAPS
 
 REQUESTS = 1600

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.e2e.harness import running_lab
+from tests.support.e2e.servers import CORE, Masters
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import CORE, Masters
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

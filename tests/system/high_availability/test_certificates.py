@@ -11,8 +11,8 @@ import pytest
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from tests.support.e2e.harness import running_lab
+from tests.support.e2e.servers import Masters
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import Masters
 from tests.system.high_availability.workload import MAPS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]

@@ -9,8 +9,8 @@ from edgekube.lab import Lab, LabOptions
 from edgekube.lib import pki
 from edgekube.store.etcd.client import TlsFiles
 from tests.support.e2e.harness import BIN, LabCluster
+from tests.support.e2e.servers import Masters
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import Masters
 from tests.system.high_availability.workload import MAPS, revision_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

@@ -14,8 +14,8 @@ import time
 import pytest
 
 from tests.support.e2e.harness import running_lab
+from tests.support.e2e.servers import Masters
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import Masters
 from tests.system.high_availability.faults import FAULTS, small_disk
 from tests.system.high_availability.history import LONGEST_SILENCE, silence, violations
 from tests.system.high_availability.workload import Workload

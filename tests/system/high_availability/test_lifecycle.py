@@ -14,8 +14,8 @@ import pytest
 
 from edgekube.config.paths import SERVERS_PATH
 from tests.support.e2e.harness import BIN, running_lab
+from tests.support.e2e.servers import CORE, Masters, Refused
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import CORE, Masters, Refused
 from tests.system.high_availability.workload import LEASES, MAPS, revision_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

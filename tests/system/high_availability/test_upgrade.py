@@ -17,9 +17,9 @@ import psutil
 import pytest
 
 from tests.support.e2e.harness import BIN, IMAGE, running_lab
+from tests.support.e2e.servers import CORE, Masters
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import CORE, Masters
 from tests.system.high_availability.faults import small_disk
 from tests.system.high_availability.history import silence, violations
 from tests.system.high_availability.workload import Workload

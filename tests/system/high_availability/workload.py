@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from itertools import cycle
 from time import monotonic
 
+from tests.support.e2e.servers import CORE, FAILURES
 from tests.support.waiting import eventually
-from tests.system.high_availability.cluster import CORE, FAILURES
 from tests.system.high_availability.history import Access, History, Reign, Watch
 
 MAPS = f"{CORE}/configmaps"

@@ -1,0 +1,57 @@
+"""Three servers on etcd keep working after the leader fails.
+
+tests/system/high_availability covers more kinds of faults and takes much longer.
+"""
+
+import pytest
+
+from edgekube.config.paths import SERVERS_PATH
+from tests.support.e2e.harness import running_lab
+from tests.support.e2e.servers import CORE, Masters
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(400)]
+NAMESPACES = "/api/v1/namespaces"
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with running_lab(tmp_path, name="three", masters=3, nodes=1) as cluster:
+        servers = Masters(cluster)
+        servers.wait_healthy()
+        yield servers
+
+
+def test_writes_and_controllers_survive_the_loss_of_the_leader(servers):
+    leader = servers.leader()
+    first, second = (name for name in servers.names if name != leader)
+    config_map = {"metadata": {"name": "before"}, "data": {"key": "value"}}
+    acknowledged = servers.call(leader, f"{CORE}/configmaps", "POST", config_map)
+
+    # Disconnect the leader first, so that the other servers get no notice of the failure.
+    servers.lab.link(leader, "down")
+    servers.lab.cut_power(leader)
+
+    for name in (first, second):
+        stored = wait_for_response(servers, name, f"{CORE}/configmaps/before")
+        assert stored["metadata"]["uid"] == acknowledged["metadata"]["uid"]
+        assert stored["data"] == {"key": "value"}
+
+    for writer, reader in ((first, second), (second, first)):
+        # A generated name makes it safe to repeat a request that timed out.
+        namespace = {"metadata": {"generateName": "after-"}}
+        created = wait_for_response(servers, writer, NAMESPACES, "POST", namespace)
+        # Only a running controller creates the default ServiceAccount of a new namespace.
+        path = f"{NAMESPACES}/{created['metadata']['name']}/serviceaccounts/default"
+        wait_for_response(servers, reader, path)
+
+    members = wait_for_response(servers, first, SERVERS_PATH)["members"]
+    assert {member["name"] for member in members if member["healthy"]} == {first, second}
+    assert servers.leader() in {first, second}
+
+
+def wait_for_response(servers, name, path, *request):
+    """Repeat a request to the named server until it succeeds, and return the response."""
+    return eventually(
+        lambda: servers.attempt(name, path, *request), f"a request for {path} succeeds on {name}"
+    )
