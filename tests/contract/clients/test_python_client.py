@@ -94,7 +94,7 @@ async def test_crud(api, in_thread):
         assert v1.list_namespaced_config_map("default", label_selector="of=test").items == []
         dry = v1.create_namespaced_config_map("default", config_map("d"), dry_run="All")
         assert dry.metadata.uid
-        with pytest.raises(k8s.ApiException):
+        with pytest.raises(k8s.ApiException, match=r"\(404\)"):
             v1.read_namespaced_config_map("d", "default")
 
     await in_thread(go)

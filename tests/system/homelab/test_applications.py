@@ -117,6 +117,7 @@ def test_exec_in_a_stopped_container_says_so(home, monkeypatch, websockets):
         lambda: "not running" in home.kubectl(*words, stdin="x" * 300_000, check=False), "kubectl says it"
     )
     eventually(lambda: "not running" in home.edgekube(*words).stderr, "edgekube says it")
+    assert list(home.log_files)
     assert not any("Traceback" in file.read_text() for file in home.log_files)
 
 

@@ -1,5 +1,6 @@
-"""Helpers that run pods in the attacked lab and measure the server's memory."""
+"""Helpers that run pods in the attacked lab, connect to its broker and measure the server's memory."""
 
+from edgekube.config.paths import AgentPaths
 from tests.support.e2e.manifests import sleeper
 from tests.support.waiting import eventually
 
@@ -19,3 +20,27 @@ def server_memory(cluster):
     """Return what the master's server process holds, in MiB."""
     lines = cluster.lab.run("master", ["ps", "-eo", "rss,args"]).stdout.splitlines()
     return max(int(line.split()[0]) for line in lines if "edgekube.cli.main server" in line) / 1024
+
+
+def assert_broker_refuses(cluster, credentials, *, alert):
+    """Check that the broker accepts node2's certificate, but ends the handshake with these credentials.
+
+    Args:
+        cluster: The lab.
+        credentials: The flags of mosquitto_sub that name a client certificate and its key, if any.
+        alert: OpenSSL's text for the TLS alert that the broker must send.
+    """
+    paths = AgentPaths(cluster.lab.options.directory / "node2" / "agent")
+    command = ["mosquitto_sub", "-h", cluster.lab.address("master"), "-p", "8883", "-V", "5", "-d"]
+    command += ["-E", "-W", "20", "-t", "#", "--cafile", str(paths.broker_authority)]
+    valid = ["--cert", str(paths.broker_certificate), "--key", str(paths.key)]
+    accepted = cluster.lab.run("client1", [*command, *valid])
+    assert "received CONNACK (0)" in accepted.stdout, accepted
+    refused = cluster.lab.run("client1", [*command, *credentials])
+    assert "received CONNACK" not in refused.stdout
+    # mosquitto_sub often reports only a lost connection, so OpenSSL's client reads the alert.
+    address = f"{cluster.lab.address('master')}:8883"
+    handshake = cluster.lab.run(
+        "client1", ["openssl", "s_client", "-quiet", "-connect", address, *credentials]
+    )
+    assert alert in handshake.stderr, handshake

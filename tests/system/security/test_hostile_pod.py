@@ -113,7 +113,7 @@ def test_gets_the_boards_disk_by_a_symlink(cluster, mallory, hidden):
 
 @pytest.mark.attack("pod", "has the agent open a named pipe")
 def test_stops_the_agent_with_a_pipe(mallory, works):
-    mallory.kubectl("apply", "-f", "-", stdin=PIPE)
+    assert "created" in mallory.kubectl("apply", "-f", "-", stdin=PIPE)
     works()
     mallory.kubectl("delete", "pod", "pipe", "--timeout=60s", timeout=70)
     works()

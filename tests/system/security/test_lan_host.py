@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from tests.support.waiting import eventually
-from tests.system.security.lab import server_memory
+from tests.system.security.lab import assert_broker_refuses, server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -75,26 +75,7 @@ def test_asks_without_a_name(cluster, hidden):
 
 
 def test_speaks_to_the_broker_without_a_certificate(cluster):
-    said = cluster.lab.run(
-        "client1",
-        [
-            "mosquitto_sub",
-            "-h",
-            cluster.lab.address("master"),
-            "-p",
-            "8883",
-            "-V",
-            "5",
-            "-W",
-            "3",
-            "-t",
-            "#",
-            "--insecure",
-            "--cafile",
-            str(cluster.lab.options.directory / "node2" / "agent" / "tls" / "broker-ca.crt"),
-        ],
-    )
-    assert said.returncode not in {0, 27}
+    assert_broker_refuses(cluster, [], alert="alert certificate required")
 
 
 @pytest.mark.attack("LAN host", "holds uploads and connections")
@@ -117,8 +98,14 @@ def test_holds_thousands_of_connections(cluster, holding, works):
 
 
 def test_knocks_at_the_boards(cluster):
-    """Agents only dial out: nothing of theirs answers."""
+    """The agent serves only the health check of kube-proxy to the LAN."""
     node = cluster.lab.address("node2")
-    for port in (10250, 10255, 10256, 8080):
-        said = cluster.lab.run("client1", ["curl", "-sk", "-m", "5", f"https://{node}:{port}/pods"])
-        assert said.stdout == ""
+
+    def get(port, path):
+        url = f"http://{node}:{port}{path}"
+        return cluster.lab.run("client1", ["curl", "-sv", "-m", "5", "-w", "%{http_code}", url])
+
+    assert get(10256, "/healthz").stdout.endswith("200")
+    assert get(10256, "/pods").stdout.endswith("404")
+    for port in (10249, 10250, 10255, 8080):
+        assert "Connection refused" in get(port, "/pods").stderr, port

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.support.waiting import eventually
-from tests.system.security.lab import server_memory
+from tests.system.security.lab import assert_broker_refuses, server_memory
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -116,32 +116,8 @@ spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usa
         )
         certificate = tmp_path / "c.pem"
         certificate.write_bytes(base64.b64decode(signed))
-        authority = cluster.lab.options.directory / "node2" / "agent" / "tls" / "broker-ca.crt"
-        said = cluster.lab.run(
-            "client1",
-            [
-                "mosquitto_sub",
-                "-h",
-                cluster.lab.address("master"),
-                "-p",
-                "8883",
-                "-V",
-                "5",
-                "-W",
-                "3",
-                "-t",
-                "#",
-                "-v",
-                "--cafile",
-                str(authority),
-                "--cert",
-                str(certificate),
-                "--key",
-                str(key),
-            ],
-        )
-        assert said.returncode not in {0, 27}
-        assert said.stdout == ""
+        credentials = ["--cert", str(certificate), "--key", str(key)]
+        assert_broker_refuses(cluster, credentials, alert="alert unknown ca")
 
 
 @pytest.mark.attack("user", "redirects the cluster's own ports")
@@ -191,7 +167,7 @@ def test_gives_itself_rights(mallory):
 def test_binds_a_missing_role_as_a_namespaces_admin(account):
     owner = account("owner", "admin")
     assert "created" in owner.kubectl("create", "rolebinding", "now", "--clusterrole=view", "--user=friend")
-    assert "created" not in owner.kubectl(
+    assert '"not-yet" not found' in owner.kubectl(
         "create", "rolebinding", "later", "--clusterrole=not-yet", "--user=friend"
     )
 

@@ -3,10 +3,12 @@
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
 from edgekube.config import membership
+from edgekube.config.paths import AgentPaths
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -68,9 +70,10 @@ def call(cluster, board):
 @pytest.fixture
 def mqtt(cluster, board):
     """Run mosquitto's client with the board's certificate."""
-    paths, run = board
+    _, run = board
 
-    def speak(program, *words):
+    def speak(program, *words, node="node1"):
+        paths = AgentPaths(cluster.lab.options.directory / node / "agent")
         return run(
             [
                 program,
@@ -94,6 +97,7 @@ def mqtt(cluster, board):
 
 
 def test_reads_secrets_of_pods_elsewhere(call, hidden):
+    assert call("GET", "/api/v1/nodes/node1")[0] == 200
     for path in ("/api/v1/secrets", "/api/v1/namespaces/shop/secrets", "/api/v1/namespaces/shop/secrets/db"):
         code, text = call("GET", path)
         assert (code, hidden in text) == (403, False)
@@ -107,6 +111,7 @@ def test_makes_a_mirror_pod_that_wants_a_secret(call, hidden):
 
 
 def test_changes_another_node_and_its_pods(call, hidden):
+    assert call("PATCH", "/api/v1/nodes/node1", {"metadata": {"labels": {"a": "b"}}})[0] == 200
     assert call("PATCH", "/api/v1/nodes/node2", {"metadata": {"labels": {"a": "b"}}})[0] == 403
     assert call("PATCH", "/api/v1/nodes/node2/status", {"status": {"conditions": []}})[0] == 403
     assert (
@@ -120,9 +125,19 @@ def test_takes_tokens_of_accounts_that_run_elsewhere(call, hidden):
     assert call("POST", "/api/v1/namespaces/shop/serviceaccounts/default/token", request)[0] == 403
 
 
-def test_listens_to_other_boards(mqtt, works):
-    said = mqtt("mosquitto_sub", "-t", "ek/+/n/node2/#", "-W", "5")
-    assert said.stdout == ""
+def test_listens_to_other_boards(board, mqtt, works):
+    """A subscriber with node1's certificate receives nothing while node2 publishes messages."""
+    name = membership.load(board[0].membership).facts.cluster
+    topic = f"ek/{name}/n/node2/x"
+    accepted = 0
+    with ThreadPoolExecutor(1) as pool:
+        subscriber = pool.submit(mqtt, "mosquitto_sub", "-d", "-t", "ek/+/n/node2/#", "-W", "5")
+        while not wait([subscriber], timeout=0.5).done:
+            published = mqtt("mosquitto_pub", "-q", "1", "-t", topic, "-m", "x", node="node2")
+            accepted += (published.returncode, published.stderr) == (0, "")
+    assert accepted > 0
+    assert "received SUBACK" in subscriber.result().stdout
+    assert "received PUBLISH" not in subscriber.result().stdout
     works()
 
 

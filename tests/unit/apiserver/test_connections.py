@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gzip
+import socket
 
 import msgspec
 import pytest
@@ -10,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.apiserver.base.request import Response
+from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.apiserver.serving.bodies import UPLOADS_PER_USER
-from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS
+from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS, ConnectionLimits
 from edgekube.apiserver.serving.parsing import join_headers
 from edgekube.apiserver.serving.server import MAX_HEAD_BYTES
 from edgekube.lib.net.connection_limit import network_of
@@ -244,6 +246,18 @@ async def test_idle_strangers_displace_only_each_other(api, connect, monkeypatch
     for client in (known, waiting, idle[3], idle[-1]):
         client.writer.write(request("GET", "/api/v1/namespaces/default"))
         assert (await client.answer())[0] == 200
+
+
+async def test_anonymous_request_leaves_its_connection_under_the_unauthenticated_limit():
+    limits = ConnectionLimits()
+    peer = ("127.0.0.2", 40000)
+    transport = asyncio.Transport({"peername": peer})
+    with socket.socket() as sock:
+        limits.accepted(sock, peer)
+        limits.authenticated(transport, ANONYMOUS)
+        assert (len(limits.strangers), len(limits.users)) == (1, 0)
+        limits.authenticated(transport, User("joe", ()))
+        assert (len(limits.strangers), len(limits.users)) == (0, 1)
 
 
 def test_addresses_that_one_machine_can_take_count_as_one():

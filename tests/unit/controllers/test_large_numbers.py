@@ -112,7 +112,7 @@ async def test_what_the_api_refuses_is_tried_once(make):
         tried.append(item)
         raise ValueError
 
-    with pytest.raises(ExceptionGroup):
+    with pytest.RaisesGroup(ValueError):
         await create_in_batches(range(BURST), create, owner=owner, owners={key_of(owner): owner})
     assert tried == [0]
 

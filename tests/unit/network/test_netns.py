@@ -34,7 +34,7 @@ async def test_localhost_is_the_pods_own():
             assert await reader.readexactly(5) == b"HELLO"
             writer.close()
             await writer.wait_closed()
-            with pytest.raises(OSError):
+            with pytest.raises(ConnectionRefusedError):
                 await connect_in(f"/run/netns/{name}", "127.0.0.1", 8081)
     finally:
         subprocess.run(["ip", "netns", "del", name], check=True)

@@ -117,6 +117,13 @@ def test_refusals(make, pod, node, message):
     assert reasons(make.info(**pod), make.cache(make.node("n1", **node))) == message
 
 
+def test_pod_may_request_exactly_the_remaining_resources(make):
+    running = make.pod("running", requests={"cpu": "1"}, node_name="n1")
+    cache = make.cache(make.node("n1", cpu="2"), pods=(running,))
+    assert place(make.info(requests={"cpu": "1"}), cache) == "n1"
+    assert reasons(make.info(requests={"cpu": "1001m"}), cache) == "1 Insufficient cpu"
+
+
 def test_no_nodes_at_all(make):
     assert place(make.info(), make.cache()).message == "no nodes available to schedule pods"
 

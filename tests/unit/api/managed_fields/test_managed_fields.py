@@ -106,6 +106,21 @@ def normal(value):
     return value
 
 
+def leaves(tree):
+    """Return the values of an OBJECT by path, without using the code under test."""
+    found = {}
+    for name, value in tree.get("spec", {}).items():
+        if name == "items":
+            found |= {(name, item["name"], key): item[key] for item in value for key in item}
+        elif name == "tags":
+            found |= {(name, tag): tag for tag in value}
+        elif isinstance(value, dict):
+            found |= {(name, key): value[key] for key in value}
+        else:
+            found[(name,)] = value
+    return found
+
+
 def apply(managers, live, config, who=ME, *, force=True, now="t"):
     found = managed_fields.applied(
         managers, live, config, field_schema=SHAPE, who=who, version="v1", now=now, force=force
@@ -122,7 +137,7 @@ def test_what_is_applied_is_there_and_is_mine(live, config):
     assert flat(fields_of(config, SHAPE)) == (flat(owners[ME].fields) if ME in owners else set())
     # Applying again changes nothing, and everything wished for holds.
     assert apply(owners, tree, config, now="later") == (tree, owners)
-    assert not flat(compare(tree, apply({}, tree, config)[0], SHAPE).changed)
+    assert leaves(tree) == leaves(live) | leaves(config)
 
 
 @settings(max_examples=300)
@@ -131,26 +146,40 @@ def test_what_i_apply_no_longer_goes_unless_somebody_else_owns_it(first, second,
     tree, owners = apply({}, {}, first)
     tree, owners = apply(owners, tree, theirs, YOU)
     tree, owners = apply(owners, tree, second)
+    assert leaves(tree) == leaves(theirs) | leaves(second)
     here = flat(fields_of(tree, SHAPE))
     yours = flat(owners[YOU].fields) if YOU in owners else set()
     assert here == flat(fields_of(second, SHAPE)) | yours
     assert flat(field_sets.union(*(owners[w].fields if w in owners else {} for w in (ME, YOU)))) == here
 
 
+@given(unique_items(TEXT).filter(bool))
+def test_removed_list_item_is_deleted_although_another_manager_owns_one_of_its_fields(items):
+    tree, owners = apply({}, {}, {"spec": {"image": "p", "items": items}})
+    edited = copy.deepcopy(tree)
+    edited["spec"]["items"][0]["a"] = "edited"
+    owners = managed_fields.updated(owners, tree, edited, field_schema=SHAPE, who=EDITOR, now="t2")
+    tree, _ = apply(owners, edited, {"spec": {"image": "p"}})
+    assert leaves(tree) == {("image",): "p"}
+
+
 @settings(max_examples=300)
 @given(OBJECT, OBJECT)
 def test_conflicts_are_about_other_values_only(mine, theirs):
     tree, owners = apply({}, {}, mine)
+    differing = {path for path, value in leaves(theirs).items() if leaves(mine).get(path, value) != value}
     try:
         merged, after = apply(owners, tree, theirs, YOU, force=False)
     except managed_fields.Conflicts as error:
         taken = {conflict.path for conflict in error.found}
+        assert len(taken) == len(differing) > 0
         assert taken <= flat(owners[ME].fields) & flat(fields_of(theirs, SHAPE))
         forced, after = apply(owners, tree, theirs, YOU)
-        assert not flat(compare(forced, apply({}, forced, theirs)[0], SHAPE).changed)
+        assert leaves(forced) == leaves(mine) | leaves(theirs)
         assert not taken & flat(after[ME].fields if ME in after else {})
         assert taken <= flat(after[YOU].fields)
         return
+    assert not differing
     # Nothing of mine changed, and it is still mine.
     assert not flat(compare(tree, merged, SHAPE).changed) & flat(
         owners.get(ME).fields if ME in owners else {}

@@ -87,6 +87,26 @@ async def test_bootstrap_tokens(token, data, known):
         assert (user.name, user.groups) == ("system:bootstrap:abcdef", ("system:bootstrappers",))
 
 
+async def authenticate_bootstrap_token(secret):
+    authenticator = BootstrapTokenAuthenticator(Objects(secrets_bootstrap_token_abcdef=secret), lambda: NOW)
+    return await authenticator.authenticate(Credentials(token="abcdef.0123456789abcdef"))
+
+
+async def test_bootstrap_token_is_rejected_while_its_secret_is_being_deleted():
+    secret = bootstrap_secret()
+    assert await authenticate_bootstrap_token(secret) is not None
+    secret["metadata"]["deletionTimestamp"] = "2020-01-01T00:00:00Z"
+    assert await authenticate_bootstrap_token(secret) is None
+
+
+async def test_bootstrap_token_grants_only_bootstrapper_groups():
+    allowed = bootstrap_secret(**{"auth-extra-groups": "system:bootstrappers:a"})
+    user = await authenticate_bootstrap_token(allowed)
+    assert user.groups == ("system:bootstrappers", "system:bootstrappers:a")
+    forbidden = bootstrap_secret(**{"auth-extra-groups": "system:bootstrappers:a,system:masters"})
+    assert await authenticate_bootstrap_token(forbidden) is None
+
+
 def test_signatures(signing_key):
     signer = TokenSigner(signing_key)
     token = signer.sign({"sub": "x"})

@@ -520,3 +520,42 @@ async def test_who_writes_without_pause_does_not_outrun_a_deletion():
     while not deletion.done():
         await retry.run(target, lambda: write(1))
     await deletion
+
+
+async def test_node_reads_its_lease_only_in_the_node_lease_namespace(api, placed):
+    elsewhere = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
+    for leases in (LEASES, elsewhere):
+        await api.post(leases, {"metadata": {"name": "one"}})
+    await api.get(f"{LEASES}/one", user=ONE)
+    refusal = await api.get(f"{elsewhere}/one", code=403, user=ONE)
+    assert 'cannot get resource "leases"' in refusal["message"]
+
+
+@pytest.mark.parametrize(
+    "path", ["secrets/wanted", "configmaps/wanted", "persistentvolumeclaims/data", "serviceaccounts/default"]
+)
+async def test_node_cannot_change_or_delete_an_object_that_its_pod_uses(api, placed, path):
+    await api.get(f"{CORE}/{path}", user=ONE)
+    refusal = await api.patch(f"{CORE}/{path}", {"metadata": {"labels": {"a": "b"}}}, code=403, user=ONE)
+    assert "cannot patch resource" in refusal["message"]
+    refusal = await api.delete(f"{CORE}/{path}", code=403, user=ONE)
+    assert "cannot delete resource" in refusal["message"]
+
+
+async def test_node_is_authorized_to_evict_only_its_own_pods(api, placed):
+    attributes = {"verb": "create", "resource": "pods", "subresource": "eviction"}
+    attributes |= {"namespace": "default", "name": "web"}
+    for user, allowed in ((ONE, True), (TWO, False)):
+        spec = {"user": user.name, "groups": GROUPS, "resourceAttributes": attributes}
+        review = await api.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", {"spec": spec})
+        assert review["status"]["allowed"] is allowed
+
+
+async def test_node_reads_only_its_own_volume_attachments(api, placed):
+    attachments = "/apis/storage.k8s.io/v1/volumeattachments"
+    spec = {"attacher": "d", "nodeName": "one", "source": {"persistentVolumeName": "pv"}}
+    await api.post(attachments, {"metadata": {"name": "a"}, "spec": spec})
+    await api.get(attachments)  # Wait until the cache contains the object.
+    await api.get(f"{attachments}/a", user=ONE)
+    refusal = await api.get(f"{attachments}/a", code=403, user=TWO)
+    assert 'cannot get resource "volumeattachments"' in refusal["message"]

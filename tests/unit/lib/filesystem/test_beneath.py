@@ -1,6 +1,7 @@
 """Paths in folders that others change: nothing outside is ever opened, however they are changed meanwhile."""
 
 import contextlib
+import errno
 import os
 import subprocess
 import sys
@@ -68,8 +69,17 @@ def test_no_link_leads_out(folder, target):
 def test_refused_paths(folder):
     (folder / "loop").symlink_to("loop")
     (folder / "deep").symlink_to("a/b/../../" * 300 + "deep/" * 3)
-    for path in ("../secret", "loop", "a\0b", "a/b/file/x", "deep", "missing"):
-        with pytest.raises(OSError):
+    os.close(open_beneath(folder, "a/b/file"))
+    with pytest.raises(PathEscapes):
+        open_beneath(folder, "../secret")
+    for path, code in (
+        ("loop", errno.ELOOP),
+        ("a\0b", errno.EINVAL),
+        ("a/b/file/x", errno.ENOTDIR),
+        ("deep", errno.ELOOP),
+        ("missing", errno.ENOENT),
+    ):
+        with pytest.raises(OSError, match=os.strerror(code)):
             open_beneath(folder, path)
 
 

@@ -90,6 +90,13 @@ async def test_opening_and_reading_writes_no_row(path):
         await store.close()
 
 
+async def test_durable_delete_is_synced_before_it_returns(store):
+    record = await store.put("/k", b"0", expected=0)
+    synced = store.counters.synced
+    await store.delete("/k", expected=record.revision)
+    assert store.counters.synced == synced + 1
+
+
 async def test_soft_writes_are_not_synced_one_by_one(store):
     await store.put("/k", b"0", expected=0)
     synced = store.counters.synced
